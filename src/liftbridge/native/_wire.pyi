@@ -677,6 +677,8 @@ class GrpcCallStream(InboundHttp2Stream):
     responding: bool
     mid_message: bool
     intake: InlineRequestHandler | Callable[[bytes], int] | None
+    compressor: Any
+    request_codec: Any
     flow: Final[ConnectionFlowControl]
     id: Final[int]
     wanted: Final[int]

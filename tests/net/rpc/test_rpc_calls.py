@@ -215,7 +215,7 @@ async def test_oversized_request_is_refused(api):
         assert (await client.unary("Publish", fits)).correlationId == "big"
 
 
-async def test_gzip_is_the_only_compression(client):
+async def test_gzip_is_accepted_and_deflate_is_not(client):
     request = api_pb2.PublishRequest(value=bytes(1000), correlationId="c" * 1000)
     for timeout in (50, 60, 70):  # later calls get their headers from a cache
         response = await client.unary("Publish", request, compression=grpc.Compression.Gzip, timeout=timeout)

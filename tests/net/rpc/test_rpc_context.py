@@ -126,7 +126,7 @@ async def test_compressed_and_plain_requests_keep_their_order(nursery, connect, 
     ids=["one byte too long", "far too long", "cut off", "trailing bytes", "not gzip"],
 )
 async def test_invalid_compressed_request_fails_after_the_earlier_ones(nursery, connect, data, status):
-    client, stream_id = await start(nursery, connect, Api(), GZIP, max_request_message=20_000)
+    client, stream_id = await start(nursery, connect, Api(most=0), GZIP, max_request_message=20_000)
     tracemalloc.start()
     try:
         await client.send(DataFrame(stream_id, compressed(gzip.compress(b"good")) + compressed(data)))

@@ -13,6 +13,8 @@ cdef class GrpcCallStream(InboundHttp2Stream):
     cdef public bint mid_message  # whether a task has sent only part of a message
     # An `InlineRequestHandler`, or a function that gets the requests and returns how many bytes it has handled.
     cdef public object intake
+    cdef public object compressor  # the `MessageCompressor` for responses, or None if the caller has not asked for one
+    cdef public object request_codec  # the `MessageCodec` of compressed requests, or None if there must be none
     cdef int64_t full_window
     cdef int64_t extra_window  # the part of `full_window` that it has gained
     cdef readonly int64_t wanted  # the size of the reservation for which the call waits, or 0
@@ -31,6 +33,8 @@ cdef class GrpcCallStream(InboundHttp2Stream):
 
     # Internal to this part:
     cdef bint take_in(self) except -1
+    cdef Py_ssize_t offer(self, const uint8_t* data, size_t size) except -1
+    cdef Py_ssize_t offer_compressed(self, size_t length) except -1
     cdef int end_reservation(self) except -1
     cdef int update_charge(self) except -1
     cdef void resize_window(self, int64_t change) noexcept

@@ -17,6 +17,8 @@ cdef enum:
     # The maximum number of bytes per write, so that the streams of a connection share it fairly.
     CHUNK_BYTES = 262144
     BUSY_READ_BYTES = 8192  # smaller reads do not make a window grow
+    # After so many bytes have come out of the compressed requests of one read, the rest is left to the task.
+    MAX_INLINE_DECOMPRESSED = 2097152
     CHUNK_FRAMES = 16  # of the smallest size that HTTP/2 allows
 
 STREAM_CHUNK = CHUNK_BYTES
@@ -108,28 +110,62 @@ cdef class GrpcCallStream(InboundHttp2Stream):
         Returns False if the task must be woken, because a request was left unprocessed or is invalid.
         """
         cdef MessageScan found
-        cdef size_t used
-        cdef const uint8_t* data = self.inbound.data + self.start
-        find_whole(data, self.inbound.length - self.start, self.max_message, &found)
-        if found.end:
-            if isinstance(self.intake, InlineRequestHandler):
-                used = (<InlineRequestHandler> self.intake).take_in(data, found.end)
-            else:
-                used = self.intake(self.peek(found.end))
-            self.take(used, used)
-            if used == found.end and used >= BUSY_READ_BYTES and not self.finished:
-                self.resize_window(used)
-            if used:
-                self.end_reservation()
-            if used < found.end:
+        cdef size_t size, used, total = 0, decompressed = 0, expanded
+        while True:
+            find_whole(self.inbound.data + self.start, self.inbound.length - self.start, self.max_message, &found)
+            if found.end:
+                size = found.end
+                used = self.offer(self.inbound.data + self.start, size)
+            elif found.flag > (self.request_codec is not None) or found.length > <int64_t> self.max_message:
                 return False
-        if found.flag or found.length > <int64_t> self.max_message:
-            return False
-        self.needed = GRPC_PREFIX + (found.length if found.length > 0 else 0)
+            else:
+                size = GRPC_PREFIX + max(found.length, 0)
+                if self.inbound.length - self.start < size:
+                    break
+                if self.finished or decompressed >= MAX_INLINE_DECOMPRESSED:
+                    return False
+                expanded = self.offer_compressed(found.length)
+                decompressed += expanded
+                used = size if expanded else 0
+            if used:
+                self.take(used, used)
+                self.end_reservation()
+            if used < size:
+                return False
+            total += used
+        if total >= BUSY_READ_BYTES and not self.finished:
+            self.resize_window(total)
+        self.needed = size
         if self.needed > CALL_BYTES:
             self.update_charge()
             self.reserve(self.needed)
         return True
+
+    cdef Py_ssize_t offer(self, const uint8_t* data, size_t size) except -1:
+        """Pass complete, uncompressed requests to `intake`, and return how many bytes it has handled."""
+        if isinstance(self.intake, InlineRequestHandler):
+            return (<InlineRequestHandler> self.intake).take_in(data, size)
+        return self.intake(PyBytes_FromStringAndSize(<char*> data, size))
+
+    cdef Py_ssize_t offer_compressed(self, size_t length) except -1:
+        """Pass the first request, which has `length` compressed bytes, to `intake`.
+
+        Returns its uncompressed size if it was handled, and otherwise 0. The task then reserves memory for it or
+        reports what is wrong with it.
+        """
+        cdef uint8_t prefix[GRPC_PREFIX]
+        cdef bytes request = PyBytes_FromStringAndSize(<char*> self.inbound.data + self.start + GRPC_PREFIX, length)
+        if self.flow.account.has_waiters:
+            return 0
+        try:
+            request = self.request_codec.decompress(request, self.max_message)
+        except ValueError:
+            return 0
+        if len(request) > CALL_BYTES and not self.flow.account.has_room(len(request) - self.held):
+            return 0
+        grpc_prefix_write(prefix, len(request))
+        request = PyBytes_FromStringAndSize(<char*> prefix, GRPC_PREFIX) + request
+        return self.offer(<const uint8_t*> PyBytes_AS_STRING(request), len(request))
 
     def consumed(self, int64_t size, int64_t kept) -> None:
         """Record that the handler's task has read `size` bytes of requests, which take `kept` bytes until `handled`."""
@@ -259,6 +295,8 @@ cdef class GrpcCallStream(InboundHttp2Stream):
     def send_at_once(self, bytes data not None) -> bool:
         """Send whole messages if windows and buffer have space for all of them. Otherwise send nothing and return
         False; the caller then uses `send`. No other task may be sending."""
+        if self.compressor is not None and self.free_room() > 0:
+            data = self.compressor.compress(data)
         return self.put_at_once(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
 
     def flush(self) -> None:

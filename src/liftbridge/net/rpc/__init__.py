@@ -3,11 +3,12 @@
 `server` accepts a connection, `connection` reads its frames and `headers` decodes them, a `stream` buffers
 the request and sends responses, and `call` runs the servicer's method. `limits` defines the limits for each
 peer, and `request_budget` and `budget` the memory that all share. A handler gets a `context`, a `request` and
-`messages`. `inline_calls` serves calls without a task, `deadlines` ends them in time, and `peer_calls` serves
-calls between servers.
+`messages`, which `compression` may compress. `inline_calls` serves calls without a task, `deadlines` ends
+them in time, and `peer_calls` serves calls between servers.
 """
 
 from .call import AdmissionPendingException, inline, raw_requests
+from .compression import MessageCompressor
 from .context import CallContext, Metadata
 from .errors import ErrorStatus, RpcFailedError, Status, StatusCode, rpc_error
 from .health import HealthServicer
@@ -24,6 +25,7 @@ __all__ = [
     "client_address",
     "RpcLimits",
     "EncodedGrpcMessages",
+    "MessageCompressor",
     "CallContext",
     "Metadata",
     "NonblockingResponseSender",

@@ -24,6 +24,7 @@ from xxhash import xxh3_128_digest
 
 from liftbridge.protocol.reasons import Reason
 
+from .compression import Compressors
 from .errors import ErrorStatus, Status, rpc_error
 from .limits import KIB, MIB, RpcLimits
 from .messages import EncodedGrpcMessages
@@ -45,6 +46,7 @@ class BufferBudget(RequestBudget):
         waiting: the bytes of all `WaitingResponse`s that are in memory.
         reserved: the bytes that `reserve` has granted.
         dropped: how many responses have been dropped.
+        compressors: they keep a few MiB of recent responses, outside the budget.
     """
 
     def __init__(self, limits: RpcLimits, connections: Collection[RequestHolder] = ()) -> None:
@@ -58,6 +60,7 @@ class BufferBudget(RequestBudget):
         self.waiting = 0
         self.reserved = 0
         self.dropped = 0
+        self.compressors = Compressors()
 
     def reserve(self, size: int) -> int:
         """Reserve up to `size` bytes for the window of a forwarded call, and return how many were free."""

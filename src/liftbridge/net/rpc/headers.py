@@ -22,13 +22,15 @@ from hpack import Decoder, HPACKError, OversizedHeaderListError
 from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
+from liftbridge.protocol.grpc_compression import CODECS, COMPRESSION_METADATA
 from liftbridge.protocol.http2 import NOT_RUN, Http2ConnectionFailure, Http2ErrorCode, header_text, literal
 from liftbridge.protocol.reasons import DAMAGED_OFFSETS_TRAILER, NEWEST_OFFSET_TRAILER, TRAILER, Reason
 
 from .context import Metadata
 from .errors import ErrorStatus, Status, StatusCode, reason_of
 
-_ENCODINGS = ("identity", "gzip")
+_ENCODINGS = ("identity", *CODECS)
+_COMPRESSION = COMPRESSION_METADATA.encode()
 _TIMEOUT = re.compile(r"([0-9]{1,8})([HMSmun])")
 _TIMEOUT_UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _UPPER_CASE = re.compile(rb"[A-Z]")
@@ -83,8 +85,10 @@ class ParsedRequestHeaders:
     refusal: "RequestRejection | None" = None
     authority: str = ""
     """The host and port that the client used to connect; "" if unknown."""
-    gzip: bool = False
-    """Whether the request's messages may be compressed."""
+    request_encoding: str = ""
+    """How the request's messages may be compressed; "" for not at all."""
+    response_encoding: str = ""
+    """The compression that the caller has asked for; "" for none."""
 
     @property
     def service(self) -> str:
@@ -161,7 +165,14 @@ class RequestHeaderDecoder:
             seconds = parse_timeout(timeout.decode("latin-1"))
             if seconds is not None:
                 return ParsedRequestHeaders(
-                    known.scheme, known.path, seconds, known.metadata, None, known.authority, known.gzip
+                    known.scheme,
+                    known.path,
+                    seconds,
+                    known.metadata,
+                    None,
+                    known.authority,
+                    known.request_encoding,
+                    known.response_encoding,
                 )
         head = parse_request(fields, self._max_size)
         size = _LONGEST_TIMEOUT + sum(len(name) + len(value) + 32 for name, value in key)
@@ -306,6 +317,7 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Parsed
     # nginx sends `host` instead of `:authority`.
     authority = pseudo.get(b":authority", b"").decode("latin-1")
     encoding = "identity"
+    accepted = wanted = ""
     metadata: list[tuple[str, str | bytes]] = []
     for name, raw in regular:
         value = raw.decode("latin-1")
@@ -317,6 +329,10 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Parsed
             authority = authority or value
         elif name == b"grpc-encoding":
             encoding = value
+        elif name == b"grpc-accept-encoding":
+            accepted += f"{value},"
+        elif name == _COMPRESSION:
+            wanted += f"{value},"
         elif name.endswith(b"-bin"):
             try:
                 metadata += ((name.decode("latin-1"), item) for item in _binary_values(raw))
@@ -329,7 +345,7 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Parsed
         message = f"content-type {content_type!r} is not application/grpc"
         return _refused(scheme, path, 415, Reason.UNKNOWN, message)
     if encoding not in _ENCODINGS:
-        message = f"messages compressed with {encoding!r} are not supported: use gzip or no compression"
+        message = f"messages compressed with {encoding!r} are not supported: use gzip, zstd or no compression"
         return _refused(scheme, path, 200, Reason.UNIMPLEMENTED, message)
     timeout = None
     if timeout_text is not None:
@@ -337,7 +353,22 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Parsed
         if timeout is None:
             message = f"grpc-timeout {timeout_text!r} is not up to 8 digits and one of H, M, S, m, u, n"
             return _refused(scheme, path, 200, Reason.INVALID_ARGUMENT, message)
-    return ParsedRequestHeaders(scheme, path, timeout, tuple(metadata), None, authority, encoding == "gzip")
+    encodings = (encoding if encoding in CODECS else "", response_encoding(wanted, encoding, accepted))
+    return ParsedRequestHeaders(scheme, path, timeout, tuple(metadata), None, authority, *encodings)
+
+
+def response_encoding(wanted: str, request_encoding: str, accepted: str) -> str:
+    """Return the first of the `wanted` encodings that both sides have, or "" for no compression.
+
+    Most clients send `grpc-accept-encoding: gzip` by themselves, so `accepted` alone asks for nothing.
+    Neither do requests in gzip, whose callers have always got uncompressed responses. Requests in zstd do.
+    """
+    if not wanted:
+        if request_encoding != "zstd":
+            return ""
+        wanted = request_encoding
+    usable = CODECS.keys() & map(str.strip, accepted.split(","))
+    return next((name for name in map(str.strip, wanted.split(",")) if name in usable), "")
 
 
 def _refused(scheme: str, path: str, http_status: int, reason: Reason, message: str) -> ParsedRequestHeaders:
@@ -395,6 +426,10 @@ def percent_encode(message: str) -> str:
 _STATUS_200 = b"\x88"
 _CONTENT_TYPE = b"\x0f\x10" + header_text("application/grpc")
 RESPONSE_HEADERS = _STATUS_200 + _CONTENT_TYPE
+_ACCEPTED = literal("grpc-accept-encoding", ",".join(_ENCODINGS))
+RESPONSE_HEADERS_BY_ENCODING = {"": RESPONSE_HEADERS} | {
+    name: RESPONSE_HEADERS + literal("grpc-encoding", name) + _ACCEPTED for name in CODECS
+}
 TRAILERS_OK = literal("grpc-status", "0")
 NO_TABLE = b"\x20"
 """The HPACK update that sets the dynamic table size to 0. It is required once after the client
@@ -434,5 +469,5 @@ def trailers_only(status: Status, http_status: int = 200, *, refused: bool = Fal
     first = _STATUS_200 if http_status == 200 else b"\x08" + header_text(str(http_status))
     block = first + _CONTENT_TYPE + trailers(status, refused=refused)
     if status.status_code is StatusCode.UNIMPLEMENTED:
-        block += literal("grpc-accept-encoding", ",".join(_ENCODINGS))
+        block += _ACCEPTED
     return block

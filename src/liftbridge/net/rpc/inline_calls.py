@@ -75,7 +75,8 @@ class InlineUnaryCall:
         """End the call with OK and one response, unless it has ended. See `EncodedGrpcMessages`."""
         if self.ended:
             return
-        if self._stream is None and self.connection.respond_without_stream(self._id, frame):
+        is_plain = self._stream is None and not self.head.response_encoding
+        if is_plain and self.connection.respond_without_stream(self._id, frame):
             self._mark_ended()
             return
         stream = self.stream
@@ -85,7 +86,7 @@ class InlineUnaryCall:
             self.connection.call_ended(stream)
         else:  # only a task can wait for the client's flow control window
             # One read can contain thousands of calls, so the budget must apply before their tasks start.
-            response = stream.hold(EncodedGrpcMessages(frame, reread))
+            response = stream.hold(stream.compressed(EncodedGrpcMessages(frame, reread)))
             self.connection.start_task(stream, stream.supervise, partial(stream.send_held, response))
 
     def fail(self, error: Exception, *, not_run: bool = False) -> None:

@@ -9,7 +9,6 @@ none.
 
 from __future__ import annotations
 
-import zlib
 from typing import Protocol
 
 import trio
@@ -17,13 +16,13 @@ import trio
 from liftbridge.native._wire import STREAM_CHUNK, ConnectionFlowControl, GrpcCallStream
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_compression import DecompressedTooLargeError
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.http2 import Http2ErrorCode, Http2StreamFailure
 from liftbridge.protocol.reasons import Reason
 
+from .compression import MessageCompressor
 from .errors import RpcFailedError, rpc_error
-
-_MAX_GZIP_RATIO = 1032  # deflate cannot compress any input further
 
 
 class StreamCarrier(Protocol):
@@ -38,16 +37,15 @@ class StreamCarrier(Protocol):
 
 
 class Http2MessageStream(GrpcCallStream):
-    """One end of an HTTP/2 stream. `gzip` says whether received messages may be compressed."""
+    """One end of an HTTP/2 stream."""
 
-    __slots__ = ("_arrived", "_gzip", "_window_changed", "connection", "was_delayed")
+    __slots__ = ("_arrived", "_window_changed", "connection", "was_delayed")
 
-    def __init__(
-        self, flow: ConnectionFlowControl, stream_id: int, connection: StreamCarrier, *, gzip: bool = False
-    ) -> None:
+    compressor: MessageCompressor | None
+
+    def __init__(self, flow: ConnectionFlowControl, stream_id: int, connection: StreamCarrier) -> None:
         self.connection = connection
         self.was_delayed = False  # whether the handler has had to wait for the server's budget
-        self._gzip = gzip
         self._arrived: trio.Event | None = None
         self._window_changed: trio.Event | None = None
 
@@ -134,9 +132,10 @@ class Http2MessageStream(GrpcCallStream):
             return False
         self._check_message(flag, length)
         size = PREFIX_SIZE + length
-        # The size of a compressed message is known only when it is too late to wait.
-        max_decompressed = min(self.max_message, _MAX_GZIP_RATIO * length)
-        memory = size + copies * max_decompressed if flag else max(size, copies * length)
+        if flag:  # the size of a compressed message is known only when it is too late to wait
+            memory = size + copies * min(self.max_message, self.request_codec.max_ratio * length)
+        else:
+            memory = max(size, copies * length)
         is_reserved = self.reserve(memory)
         self.was_delayed |= not is_reserved
         return is_reserved and self.waiting >= size
@@ -163,15 +162,23 @@ class Http2MessageStream(GrpcCallStream):
         size = PREFIX_SIZE + length
         if not flag:
             return self.take(size, PREFIX_SIZE)
-        message = _decompress(self.peek(size)[PREFIX_SIZE:], self.max_message)
+        try:
+            message: bytes = self.request_codec.decompress(self.peek(size)[PREFIX_SIZE:], self.max_message)
+        except DecompressedTooLargeError:
+            limit = f"the limit is {self.max_message} (limits.request.max.bytes)"
+            raise rpc_error(
+                Reason.MESSAGE_TOO_LARGE, f"a decompressed request is too large; {limit}"
+            ) from None
+        except ValueError as error:
+            raise rpc_error(Reason.INTERNAL, f"a compressed message is {error}") from None
         self.take(size, size)
         return message
 
     def _check_message(self, flag: int, length: int) -> None:
-        if flag > self._gzip:
+        if flag > (self.request_codec is not None):
             raise rpc_error(
                 Reason.INTERNAL,
-                f"invalid compression flag {flag}: it must be 0, or 1 with `grpc-encoding: gzip`",
+                f"invalid compression flag {flag}: it must be 0, or 1 with a `grpc-encoding`",
             )
         if length > self.max_message:
             raise rpc_error(
@@ -202,6 +209,8 @@ class Http2MessageStream(GrpcCallStream):
     async def send_reserved(self, data: bytes | memoryview, *, is_complete: bool) -> None:
         """Send bytes whose memory the caller accounts for. With `is_complete`, a message ends there."""
         rest = memoryview(data)
+        if self.compressor is not None and not self.mid_message:
+            rest = memoryview(self.compressor.compress_unshared(rest) or rest)
         while rest:
             await self._wait_for_room()
             rest = rest[self._write(rest, is_complete=is_complete) :]
@@ -245,18 +254,3 @@ class Http2MessageStream(GrpcCallStream):
             if self.flow.send_room() > 0:
                 return
             await connection.wait_for_room()
-
-
-def _decompress(data: bytes, limit: int) -> bytes:
-    """Decompress a gzip message, and stop as soon as it exceeds `limit` bytes. Raises RpcFailedError."""
-    decompressor = zlib.decompressobj(16 + zlib.MAX_WBITS)
-    try:
-        message = decompressor.decompress(data, limit + 1)
-    except zlib.error as error:
-        raise rpc_error(Reason.INTERNAL, f"a compressed message is not valid gzip: {error}") from None
-    if len(message) > limit:
-        text = f"a decompressed request is too large; the limit is {limit} (limits.request.max.bytes)"
-        raise rpc_error(Reason.MESSAGE_TOO_LARGE, text)
-    if not decompressor.eof or decompressor.unused_data:
-        raise rpc_error(Reason.INTERNAL, "a compressed message is not exactly one gzip stream")
-    return message

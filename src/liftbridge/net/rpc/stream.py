@@ -57,6 +57,7 @@ class Http2ServerStream(Http2MessageStream):
     """The server's end of one HTTP/2 stream."""
 
     __slots__ = (
+        "_response_block",
         "abort_inline",
         "final_status",
         "head",
@@ -77,7 +78,12 @@ class Http2ServerStream(Http2MessageStream):
         head: headers.ParsedRequestHeaders,
         send_window: int,
     ) -> None:
-        super().__init__(flow, stream_id, connection, gzip=head.gzip)
+        super().__init__(flow, stream_id, connection)
+        if head.request_encoding:
+            self.request_codec = connection.budget.compressors[head.request_encoding].codec
+        if head.response_encoding:
+            self.compressor = connection.budget.compressors[head.response_encoding]
+        self._response_block = headers.RESPONSE_HEADERS_BY_ENCODING[head.response_encoding]
         self.open_windows(send_window, flow.stream_window)
         self.head = head
         self.max_message = connection.limits.max_request_message  # in bytes
@@ -100,13 +106,17 @@ class Http2ServerStream(Http2MessageStream):
 
     # Sending: called by the task of the handler.
 
+    def compressed(self, messages: EncodedGrpcMessages) -> EncodedGrpcMessages:
+        """Return a response in the form that the caller has asked for."""
+        return messages if self.compressor is None else self.compressor.compress_response(messages)
+
     def hold(self, messages: EncodedGrpcMessages) -> WaitingResponse:
         """Count a response towards the server's budget, until a `with` block on the result ends."""
         return WaitingResponse(self.connection.budget, messages, self.abort)
 
     async def send(self, messages: EncodedGrpcMessages) -> None:
         """Send messages as fast as the client and the socket accept them. Raises RpcFailedError."""
-        await self.send_held(self.hold(messages))
+        await self.send_held(self.hold(self.compressed(messages)))
 
     async def send_held(self, response: WaitingResponse) -> None:
         """Send and release a result of `hold`."""
@@ -134,15 +144,17 @@ class Http2ServerStream(Http2MessageStream):
         `trailers` is the header block of the trailers.
         """
         flow = self.flow
-        size = len(data)
         if self.finished:
             return True
+        if self.compressor is not None:
+            data = self.compressor.compress(data)
+        size = len(data)
         if self.responding or size > self.room:
             return False
         self.send_window -= size
         self.responding = True
         if size <= flow.frame_size:
-            flow.respond(self.id, self.connection.header_prefix() + headers.RESPONSE_HEADERS, data, trailers)
+            flow.respond(self.id, self.connection.header_prefix() + self._response_block, data, trailers)
             self._end(b"")
         else:
             flow.send_window -= size
@@ -242,13 +254,13 @@ class Http2ServerStream(Http2MessageStream):
         assert not self.responding
         if not self.finished:
             self.responding = True
-            block = headers.with_metadata(headers.RESPONSE_HEADERS, metadata)
+            block = headers.with_metadata(self._response_block, metadata)
             self.flow.write(self._headers_frame(block, last=False))
 
     def response_headers(self) -> bytes:
         """Mark the response as started, and return its HEADERS frame."""
         self.responding = True
-        return self._headers_frame(headers.RESPONSE_HEADERS, last=False)
+        return self._headers_frame(self._response_block, last=False)
 
     def _headers_frame(self, block: bytes, *, last: bool) -> bytes:
         flags = http2.END_HEADERS | (http2.END_STREAM if last else 0)

@@ -1,0 +1,137 @@
+"""gRPC's message compression with gzip and zstd, for the server, the client and the links between servers.
+
+A compressed message is one gzip member or one Zstandard frame. `join` puts an uncompressed head before such a
+message, and the result is two frames with zstd.
+
+Invariants:
+- `decompress` never holds much more than `limit` bytes of output, whatever sizes the input declares.
+- The same input always gives the same output, because a dropped response is compressed a second time.
+
+Tests: tests/net/rpc/test_rpc_compression.py.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from typing import Protocol
+
+COMPRESSION_METADATA = "liftbridge-compression"
+"""The metadata entry in which a caller lists the encodings that it wants for responses, best first."""
+MIN_COMPRESSED_BYTES = 512
+"""Smaller messages are sent as they are, because they would gain little."""
+
+_LEVEL = 1  # higher levels save a few percent of a batch of events, in twice the time
+_GZIP_FORMAT = 16 + zlib.MAX_WBITS
+_GZIP_HEADER_BYTES = 10
+_GZIP_TRAILER = struct.Struct("<LL")  # the CRC-32 and the size of the content
+_STORED_BLOCK = struct.Struct("<xHH")  # a deflate block that is not the last: its length, and that inverted
+_MAX_STORED_BYTES = 0xFFFF
+_MAX_ZSTD_WINDOW = 8 * 1024 * 1024  # what RFC 8878 asks decoders to support, and encoders not to exceed
+_ZSTD_BLOCK_BYTES = 128 * 1024
+
+
+class DecompressedTooLargeError(ValueError):
+    """The content of a compressed message exceeds the limit."""
+
+
+class MessageCodec(Protocol):
+    """One `grpc-encoding`. An instance belongs to one thread."""
+
+    max_ratio: int
+    """No input expands by more than this factor."""
+
+    def compress(self, content: bytes | memoryview) -> bytes: ...
+
+    def decompress(self, data: bytes | memoryview, limit: int) -> bytes:
+        """Raises DecompressedTooLargeError above `limit` bytes, and ValueError if `data` is invalid."""
+
+    def join(self, head: bytes, content: memoryview, compressed: memoryview) -> bytes:
+        """Return `head + content` in compressed form, given the result of `compress(content)`."""
+
+
+class GzipCodec:
+    max_ratio = 1032
+
+    def compress(self, content: bytes | memoryview) -> bytes:
+        compressor = zlib.compressobj(_LEVEL, wbits=_GZIP_FORMAT)
+        return compressor.compress(content) + compressor.flush()
+
+    def decompress(self, data: bytes | memoryview, limit: int) -> bytes:
+        decompressor = zlib.decompressobj(_GZIP_FORMAT)
+        try:
+            content = decompressor.decompress(data, limit + 1)
+        except zlib.error as error:
+            raise ValueError(f"not valid gzip: {error}") from None
+        if len(content) > limit:
+            raise DecompressedTooLargeError
+        if not decompressor.eof or decompressor.unused_data:
+            raise ValueError("not exactly one gzip stream")
+        return content
+
+    def join(self, head: bytes, content: memoryview, compressed: memoryview) -> bytes:
+        if len(head) > _MAX_STORED_BYTES:
+            return self.compress(head + content)
+        # grpcio rejects a second gzip member, so the head becomes a block of the same deflate stream.
+        return b"".join(
+            (
+                compressed[:_GZIP_HEADER_BYTES],
+                _STORED_BLOCK.pack(len(head), len(head) ^ _MAX_STORED_BYTES),
+                head,
+                compressed[_GZIP_HEADER_BYTES : -_GZIP_TRAILER.size],
+                _GZIP_TRAILER.pack(zlib.crc32(content, zlib.crc32(head)), len(head) + len(content)),
+            )
+        )
+
+
+class ZstdCodec:
+    max_ratio = _ZSTD_BLOCK_BYTES // 4  # a block that repeats one byte takes four
+
+    def __init__(self) -> None:
+        import zstandard  # only those who use zstd pay for the import
+
+        self._zstandard = zstandard
+        self._compressor = zstandard.ZstdCompressor(level=_LEVEL)
+        self._decompressor = zstandard.ZstdDecompressor(max_window_size=_MAX_ZSTD_WINDOW)
+
+    def compress(self, content: bytes | memoryview) -> bytes:
+        return self._compressor.compress(content)
+
+    def decompress(self, data: bytes | memoryview, limit: int) -> bytes:
+        try:
+            declared = self._zstandard.get_frame_parameters(data).content_size
+            if declared in (0, self._zstandard.CONTENTSIZE_UNKNOWN):
+                return self._decompress_unknown_size(data, limit)
+            if declared > limit:
+                raise DecompressedTooLargeError
+            return self._decompressor.decompress(data, allow_extra_data=False)
+        except self._zstandard.ZstdError as error:
+            raise ValueError(f"not valid zstd: {error}") from None
+
+    def _decompress_unknown_size(self, data: bytes | memoryview, limit: int) -> bytes:
+        # This takes two passes: only a reader can stop at a limit, but it overlooks a truncated frame.
+        size = 0
+        with self._decompressor.stream_reader(data) as reader:
+            while block := reader.read(_ZSTD_BLOCK_BYTES):
+                size += len(block)
+                if size > limit:
+                    raise DecompressedTooLargeError
+        decompressor = self._decompressor.decompressobj()
+        content = decompressor.decompress(data)
+        if not decompressor.eof or decompressor.unused_data:
+            raise ValueError("not exactly one zstd frame")
+        return content
+
+    def join(self, head: bytes, content: memoryview, compressed: memoryview) -> bytes:
+        return self.compress(head) + compressed
+
+
+CODECS: dict[str, type[MessageCodec]] = {"gzip": GzipCodec, "zstd": ZstdCodec}
+
+
+def compress_if_smaller(codec: MessageCodec, content: bytes | memoryview) -> bytes | None:
+    """Return the compressed form, or None if it would not save its receiver a sixteenth of the bytes."""
+    if len(content) < MIN_COMPRESSED_BYTES:
+        return None
+    compressed = codec.compress(content)
+    return compressed if len(compressed) <= len(content) - len(content) // 16 else None
