@@ -71,3 +71,73 @@ class ForgetLosses(_message.Message):
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     positions: _containers.RepeatedCompositeFieldContainer[ReaderPosition]
     def __init__(self, positions: _Optional[_Iterable[_Union[ReaderPosition, _Mapping]]] = ...) -> None: ...
+
+class CursorBatch(_message.Message):
+    __slots__ = ("cursor_id", "cursors", "instance", "as_owner")
+    CURSOR_ID_FIELD_NUMBER: _ClassVar[int]
+    CURSORS_FIELD_NUMBER: _ClassVar[int]
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    AS_OWNER_FIELD_NUMBER: _ClassVar[int]
+    cursor_id: str
+    cursors: _containers.RepeatedCompositeFieldContainer[BatchedCursor]
+    instance: str
+    as_owner: bool
+    def __init__(self, cursor_id: _Optional[str] = ..., cursors: _Optional[_Iterable[_Union[BatchedCursor, _Mapping]]] = ..., instance: _Optional[str] = ..., as_owner: bool = ...) -> None: ...
+
+class BatchedCursor(_message.Message):
+    __slots__ = ("stream", "partition", "offset", "stream_created")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    STREAM_CREATED_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    offset: int
+    stream_created: str
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., stream_created: _Optional[str] = ...) -> None: ...
+
+class CursorResults(_message.Message):
+    __slots__ = ("results",)
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    results: _containers.RepeatedCompositeFieldContainer[CursorResult]
+    def __init__(self, results: _Optional[_Iterable[_Union[CursorResult, _Mapping]]] = ...) -> None: ...
+
+class CursorResult(_message.Message):
+    __slots__ = ("stream", "partition", "offset", "code", "reason", "text")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    offset: int
+    code: int
+    reason: str
+    text: str
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., code: _Optional[int] = ..., reason: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
+
+class LeaseRequest(_message.Message):
+    __slots__ = ("members",)
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    members: _containers.RepeatedCompositeFieldContainer[IdleMember]
+    def __init__(self, members: _Optional[_Iterable[_Union[IdleMember, _Mapping]]] = ...) -> None: ...
+
+class IdleMember(_message.Message):
+    __slots__ = ("group_id", "consumer_id", "instance", "epoch")
+    GROUP_ID_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_ID_FIELD_NUMBER: _ClassVar[int]
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    group_id: str
+    consumer_id: str
+    instance: str
+    epoch: int
+    def __init__(self, group_id: _Optional[str] = ..., consumer_id: _Optional[str] = ..., instance: _Optional[str] = ..., epoch: _Optional[int] = ...) -> None: ...
+
+class LeaseResponse(_message.Message):
+    __slots__ = ("renewed",)
+    RENEWED_FIELD_NUMBER: _ClassVar[int]
+    renewed: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, renewed: _Optional[_Iterable[int]] = ...) -> None: ...

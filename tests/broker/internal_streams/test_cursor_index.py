@@ -83,7 +83,7 @@ async def test_last_position_wins_across_tables_and_log(partition, tmp_path):
         partition.log.set(key, offset)
         expected[key] = None if offset is None else CursorPosition(offset)
         if offset is not None and chosen.random() < 0.5:
-            index.stored(len(partition.log.messages) - 1, key, CursorPosition(offset))
+            index.stored(len(partition.log.messages) - 1, [(key, CursorPosition(offset))])
         if step % 50 == 0:
             for asked in chosen.choices([*expected, b"never"], k=5):
                 assert await index.fetch(asked) == expected.get(asked)

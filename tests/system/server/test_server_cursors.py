@@ -22,7 +22,6 @@ from calls import (
     refused,
     subscribe,
     take,
-    until,
 )
 from gufo.liftbridge.client import LiftbridgeClient
 from harness import Nats, Server
@@ -282,7 +281,7 @@ def test_replicas_of_cursors_are_limited_by_the_number_of_servers(tmp_path, fact
         assert list(partition.replicas) == [partition.leader]
 
 
-def test_without_nats_cursors_are_read_and_not_set(tmp_path):
+def test_cursors_need_no_nats(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         config = {"cursors.stream.partitions": 2, "nats.servers": nats.url}
         with Server(tmp_path / "server", config, embedded=False) as server:
@@ -290,21 +289,8 @@ def test_without_nats_cursors_are_read_and_not_set(tmp_path):
             set_cursor(api, "c", 1)
             nats.stop()
             server.wait_log("liftbridge.nats.publishes: lost the connection to NATS")
-            with refused(grpc.StatusCode.INTERNAL, "not connected to NATS"):
-                set_cursor(api, "c", 2)
-            assert fetch_cursor(api, "c") == 1
-            nats.start()
-            server.wait_nats(times=2)
-            until(lambda: is_set(api, "c", 3))
-            assert fetch_cursor(api, "c") == 3
-
-
-def is_set(api, cursor_id, offset):
-    try:
-        set_cursor(api, cursor_id, offset)
-    except grpc.RpcError:
-        return False
-    return True
+            set_cursor(api, "c", 2)
+            assert fetch_cursor(api, "c") == 2
 
 
 def test_cursor_partition_that_is_offline_has_no_leader(server, api):

@@ -102,7 +102,7 @@ class ApiServicer(PublishServicer):
         forwarder: RpcForwarder,
     ) -> None:
         super().__init__(services)
-        self.consume_calls = ConsumeHandler(services, groups, self)
+        self.consume_calls = ConsumeHandler(services, groups, cursors, self)
         self._config = config = services.config
         self._controller = services[ClusterService].controller
         self._streams = services[PartitionService].streams
@@ -486,16 +486,7 @@ class ApiServicer(PublishServicer):
     async def set_cursor(
         self, input_message: api_pb2.SetCursorRequest, context: CallContext
     ) -> api_pb2.SetCursorResponse:
-        await self._cursors.set(
-            input_message.stream,
-            input_message.partition,
-            input_message.cursorId,
-            input_message.offset,
-            deadline=context.has_deadline,
-            metadata=context.metadata,
-            instance=input_message.instance,
-            as_owner=input_message.asOwner,
-        )
+        await self._cursors.set(input_message, context.metadata, deadline=context.has_deadline)
         return api_pb2.SetCursorResponse()
 
     @forwarded

@@ -25,7 +25,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import trio
@@ -95,8 +95,8 @@ class CursorIndex:
         """
         self._partition.replica_log.active_at = time.monotonic()
 
-    def stored(self, log_offset: int, key: bytes, position: CursorPosition) -> None:
-        """Add a committed position that `SetCursor` has stored at `log_offset`.
+    def stored(self, log_offset: int, cursors: Iterable[tuple[bytes, CursorPosition]]) -> None:
+        """Add committed keys and positions that this server has stored from `log_offset` on.
 
         This is only an optimization: a position that is not added here is read from the log before
         the next fetch.
@@ -104,7 +104,7 @@ class CursorIndex:
         if log_offset < self.next_offset or self._bytes > self._max_bytes:
             return
         if len(self._early) < MAX_EARLY:
-            self._early[log_offset] = (key, position)
+            self._early.update(enumerate(cursors, log_offset))
         if not self._changing.locked():
             self._take_early()
 

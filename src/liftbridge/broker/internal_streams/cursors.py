@@ -5,32 +5,31 @@ the clients. The newest message for a key holds its value. Compaction keeps only
 log depends on the number of cursors. A position belongs to one stream, and not to later streams with the
 same name (`cursor_positions.py`).
 
-To set a cursor, the server publishes it and waits for an ack with the policy `ALL`, so on return the position
-is committed under the stream's sync policy. To fetch a cursor, the server verifies that it still leads the
-partition, and then reads an in-memory index (`cursor_index.py`).
-
-Concurrent sets of the same cursor are serialized, so the last one to return is also the last one in the log.
-Sets of different cursors share disk syncs like other messages. If NATS loses a message, or the partition was
-not subscribed, the message is resent; storing the same position twice is harmless.
+To set cursors, the leader of their partition checks them, appends them in one write, and waits until they
+are committed under the stream's sync policy. To fetch cursors, it verifies that it still leads the partition,
+and then reads an in-memory index (`cursor_index.py`). Storing a position twice is harmless, so a write is
+repeated if its outcome is unknown.
 
 Invariants:
 - A fetch returns the position of the last completed set or a later one, until the stream is deleted.
+- No task runs between the checks of a position and its append.
 - Locks exist only during the calls that use them, and the indexes have a size limit.
 
-Tests: tests/system/server/test_server_cursors.py.
+Tests: tests/system/server/test_server_cursors.py, tests/virtual/test_virtual_checkpoints.py.
 """
 
 from __future__ import annotations
 
 import logging
+import time
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from pathlib import Path
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -38,7 +37,6 @@ from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, NotPartitionLeaderError
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex, CursorsDamagedError
 from liftbridge.broker.internal_streams.cursor_positions import (
-    CursorKey,
     CursorPosition,
     encode,
     is_current,
@@ -53,13 +51,16 @@ from liftbridge.broker.internal_streams.publisher import (
 )
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.reading.availability import unavailable_error, wait_established
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
-from liftbridge.log import LogClosedError, LogError
-from liftbridge.net.rpc import Metadata, RpcFailedError, rpc_error
+from liftbridge.log import BatchBuilder, LogClosedError, LogError
+from liftbridge.net.rpc import Metadata, RpcFailedError, Status, rpc_error
+from liftbridge.net.rpc.errors import ErrorStatus
 from liftbridge.proto import api_pb2
+from liftbridge.proto.positions_pb2 import BatchedCursor, CursorBatch
 from liftbridge.protocol.names import GROUP_CURSORS, STREAM_CREATED_HEADER
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import report_failure
@@ -69,10 +70,14 @@ DEFAULT_TIMEOUT = 5.0
 # How long a call waits for the controller. It must fail with UNAVAILABLE before its own timeout, so that the
 # client tries another server.
 REFRESH_TIMEOUT = 2.0
-# How many positions are stored concurrently, so that they share disk syncs.
+# How many calls for single positions run concurrently, so that they share disk syncs.
 POSITIONS_AT_ONCE = 64
 # How long to wait for an ack before resending a position.
 ACK_TIMEOUT = 1.0
+# How often a leader that stores nothing, as during a leadership transfer, is checked.
+STORING_POLL_INTERVAL = 0.05
+# A write is divided into log batches of this size, because replication sends whole batches.
+BATCH_BYTES = 64 * 1024
 # The maximum combined size of a stream name and a cursor id. Together they form the cursor's key, which is
 # stored in every message and index entry.
 MAX_KEY_BYTES = 4096
@@ -82,16 +87,11 @@ ENABLE_CURSORS_ADVICE = (
 )
 
 T = TypeVar("T")
+Cursors = Mapping[bytes, BatchedCursor]
+"""Cursors with the same id in one partition of `__cursors`, by their keys."""
+_Record = tuple[bytes, CursorPosition, bytes]  # the key, the position and its encoding
 
 _logger = logging.getLogger("liftbridge.cursors")
-
-
-@dataclass
-class _CursorLock:
-    """The lock of one cursor, with the number of calls that hold it or wait for it."""
-
-    lock: trio.Lock = field(default_factory=trio.Lock)
-    calls: int = 0
 
 
 class CursorStore:
@@ -117,91 +117,141 @@ class CursorStore:
         self._max_bytes = max_bytes
         self._directory = directory
         self._indexes: dict[int, CursorIndex] = {}
-        self._locks: dict[bytes, _CursorLock] = {}
+        self._locks = WeakValueDictionary[tuple[int, str], trio.Lock]()
         self._instances = GroupInstanceIndex()
 
-    async def set(
-        self,
-        stream: str,
-        partition: int,
-        cursor_id: str,
-        offset: int,
-        *,
-        deadline: bool,
-        metadata: Metadata = (),
-        instance: str = "",
-        as_owner: bool = False,
-    ) -> None:
+    async def set(self, request: api_pb2.SetCursorRequest, metadata: Metadata, *, deadline: bool) -> None:
         """Store a position and wait until it is committed. Raises RpcFailedError.
 
         Arguments:
-            stream, partition: the partition to which the position refers. It need not exist.
-            offset: the position, any int64.
-            deadline: whether the client has set a deadline, which then replaces the server's timeout.
+            request: its stream and partition need not exist, and its offset may be any int64.
             metadata: the call metadata, in which `STREAM_CREATED_HEADER` may identify the stream.
-            instance: for a group position, the member's instance id from `JoinConsumerGroup`.
-            as_owner: whether that member must own the partition.
+            deadline: whether the client has set a deadline, which then replaces the server's timeout.
         """
-        key = cursor_key(stream, partition, cursor_id)
-        async with _bounded(deadline, "stored"), self._locked(key):
-            cursors, number = self._find(key)
-            await self._leading(number)
-            await self._check_stream(stream, metadata)
-            if as_owner:
-                await self._check_owner(cursor_id.removeprefix(GROUP_CURSORS), instance, stream, partition)
-            elif instance and cursor_id.startswith(GROUP_CURSORS):
-                await self._check_member(cursor_id.removeprefix(GROUP_CURSORS), instance)
-            if is_obsolete(self._state, stream, cursor_id):
-                return
-            try:
-                await self._store_led(cursors, number, CursorKey(cursor_id, stream, partition), offset)
-            except RpcFailedError as error:
-                # Older clients expect INTERNAL. A member should retry, as the leader may soon be replaced.
-                if as_owner and isinstance(error.__cause__, MessageNotStoredError):
-                    raise rpc_error(Reason.UNAVAILABLE, error.status.status_message) from error
-                raise
+        created = next((str(value) for key, value in metadata if key == STREAM_CREATED_HEADER), "")
+        batch = CursorBatch(cursor_id=request.cursorId, instance=request.instance, as_owner=request.asOwner)
+        batch.cursors.add(
+            stream=request.stream, partition=request.partition, offset=request.offset, stream_created=created
+        )
+        ((number, cursors),) = self.by_partition(batch).items()
+        async with _bounded(deadline, "stored"):
+            _raise_first(await self.set_all(batch, number, cursors))
 
-    async def _store_led(
-        self, cursors: StreamRecord, number: int, cursor: CursorKey, offset: int, *, copied: bool = False
+    async def set_all(self, batch: CursorBatch, number: int, cursors: Cursors) -> dict[bytes, Status]:
+        """Store those cursors of a batch that belong to a locally led partition, and return the refusals.
+
+        Raises RpcFailedError if none can be stored.
+        """
+        refusals: dict[bytes, Status] = {}
+
+        async def accepted() -> Cursors:
+            nonlocal refusals
+            if refusals := self._refusals(batch, cursors):
+                await self._refresh_metadata()
+                refusals = self._refusals(batch, cursors)
+            return {key: cursor for key, cursor in cursors.items() if key not in refusals}
+
+        if not all(cursor.stream_created for cursor in cursors.values()):
+            await self._leading(number)  # another server would refresh in vain
+            await self._refresh_metadata()  # the position belongs to the stream that now has this name
+        try:
+            await self._write(number, batch.cursor_id, accepted)
+        except MessageNotStoredError as error:
+            # Older clients expect INTERNAL. A member should retry, as the leader may soon be replaced.
+            raise _not_stored(error, Reason.UNAVAILABLE if batch.as_owner else Reason.INTERNAL) from error
+        return refusals
+
+    async def _write(
+        self, number: int, cursor_id: str, choose: Callable[[], Awaitable[Cursors]], *, copied: bool = False
     ) -> None:
-        """Store a position in a locally led partition. The caller must hold the cursor's lock."""
-        cursor_id, stream, partition = cursor
-        key = cursor_key(stream, partition, cursor_id)
-        position = new_position(self._state, stream, offset)._replace(copied=copied)
-        value = encode(stream, partition, cursor_id, position)
-        ack = await self._store(cursors, number, key, value, self._leading)
-        # This is only an optimization that saves a log read: the index catches up with the log before every
-        # fetch.
-        leader = self._partitions.find(CURSORS_STREAM, number)
-        index = self._indexes.get(number)
-        if leader is not None and index is not None and index.is_of(leader):
-            index.stored(ack.offset, key, position._replace(stored_ns=ack.receptionTimestamp))
+        """Append the cursors that `choose` returns to a locally led partition, and wait for their commit.
+
+        No other cursors with this id are appended while `choose` runs. Raises MessageNotStoredError and
+        RpcFailedError.
+        """
+        lock = self._locks.setdefault((number, cursor_id), trio.Lock())
+        while True:
+            leader = await self._leading(number)
+            role = leader.leader_role
+            if leader.metadata.readonly:
+                raise MessageNotStoredError(f"stream {CURSORS_STREAM} is read-only")
+            async with lock:
+                records = self._encode(cursor_id, await choose(), copied)
+                if not records:
+                    return
+                offset = None if role is None else _append(leader, role, records)
+            if role is None or offset is None:
+                with trio.move_on_after(STORING_POLL_INTERVAL):
+                    await leader.waiters.wait()
+            elif await _is_committed(leader, role, offset + len(records)):
+                break
+        # This only saves a log read: the index catches up with the log before every fetch.
+        if (index := self._indexes.get(number)) is not None and index.is_of(leader):
+            index.stored(offset, [record[:2] for record in records])
+
+    def _encode(self, cursor_id: str, cursors: Cursors, copied: bool) -> list[_Record]:
+        now = time.time_ns()
+        identities = {
+            stream: new_position(self._state, stream, 0)._replace(copied=copied, stored_ns=now)[1:]
+            for stream in {cursor.stream for cursor in cursors.values()}
+            if not is_obsolete(self._state, stream, cursor_id)
+        }
+        records = []
+        for key, cursor in cursors.items():
+            if identity := identities.get(cursor.stream):
+                position = CursorPosition(cursor.offset, *identity)
+                records.append((key, position, encode(cursor.stream, cursor.partition, cursor_id, position)))
+        return records
 
     async def fetch(self, stream: str, partition: int, cursor_id: str, *, deadline: bool) -> int:
-        """Return the latest position, or -1. The arguments and errors are those of `set`."""
+        """Return the latest position, or -1. `deadline` and the errors are those of `set`."""
         key = cursor_key(stream, partition, cursor_id)
         async with _bounded(deadline, "read"):
             _, number = self._find(key)
-            return (await self._fetch(number, key, stream)).offset
+            position = (await self.fetch_all(number, {key: BatchedCursor(stream=stream)}))[key]
+        if not isinstance(position, CursorPosition):
+            raise RpcFailedError(position)
+        return position.offset
 
-    async def _fetch(self, number: int, key: bytes, stream: str) -> CursorPosition:
-        found = await self.read(number, lambda index: index.fetch(key))
-        return (
-            found
-            if found is not None and is_current(self._state, stream, found)
-            else CursorPosition(NO_POSITION)
-        )
+    async def fetch_all(self, number: int, cursors: Cursors) -> dict[bytes, CursorPosition | Status]:
+        """Return the latest position of each cursor, or why it is unknown. Raises as `read` does."""
+
+        async def look_up(index: CursorIndex) -> dict[bytes, CursorPosition | Status]:
+            results: dict[bytes, CursorPosition | Status] = {}
+            for key, cursor in cursors.items():
+                try:
+                    position = await index.fetch(key)
+                except CursorsDamagedError as error:
+                    results[key] = _unreadable(error).status
+                    continue
+                if position is None or not is_current(self._state, cursor.stream, position):
+                    position = CursorPosition(NO_POSITION)
+                results[key] = position
+            return results
+
+        return await self.read(number, look_up)
 
     async def put(self, stream: str, partition: int, cursor_id: str, offset: int) -> None:
         """Store a position, whichever server leads its partition of `__cursors`.
 
-        Unlike `set`, this is not serialized, so nothing else may set the same cursor concurrently.
+        The position goes through NATS, unordered, so nothing else may set the same cursor concurrently.
         """
         key = cursor_key(stream, partition, cursor_id)
         async with _bounded(False, "stored"):
             cursors, number = self._find(key)
             value = encode(stream, partition, cursor_id, new_position(self._state, stream, offset))
-            await self._store(cursors, number, key, value, self._partitions.receiving)
+            while True:
+                await self._partitions.receiving(number)
+                with trio.move_on_after(ACK_TIMEOUT):
+                    try:
+                        await self._publisher.publish(cursors, number, key=key, value=value)
+                    except OutcomeUnknownError:
+                        continue
+                    except MessageNotStoredError as error:
+                        if self._state.partition(CURSORS_STREAM, number).paused:
+                            continue  # it was paused meanwhile, and `receiving` resumes it
+                        raise _not_stored(error) from error
+                    return
 
     async def put_all(self, cursor_id: str, positions: Mapping[tuple[str, int], int]) -> None:
         """Store a cursor's position for each given partition. Tries all, then raises the first error."""
@@ -215,72 +265,71 @@ class CursorStore:
         This server must lead the affected partitions of `__cursors`. With `copied`, the positions come from a
         mirror's source, and also replace positions that were copied earlier. Errors are as for `put_all`.
         """
+        batch = CursorBatch(cursor_id=cursor_id)
+        for (stream, partition), offset in positions.items():
+            batch.cursors.add(stream=stream, partition=partition, offset=offset)
         await finish_all(
-            partial(self._store_if_missing, CursorKey(cursor_id, *where), offset, copied)
-            for where, offset in positions.items()
+            partial(self._store_missing, cursor_id, number, cursors, copied)
+            for number, cursors in self.by_partition(batch).items()
         )
 
-    async def _store_if_missing(self, cursor: CursorKey, offset: int, copied: bool) -> None:
-        key = cursor_key(cursor.stream, cursor.partition, cursor.cursor_id)
-        async with _bounded(False, "stored"), self._locked(key):
-            cursors, number = self._find(key)
-            stored = await self._fetch(number, key, cursor.stream)
-            if stored.offset != offset and (stored.offset == NO_POSITION or (copied and stored.copied)):
-                await self._store_led(cursors, number, cursor, offset, copied=copied)
+    async def _store_missing(self, cursor_id: str, number: int, cursors: Cursors, copied: bool) -> None:
+        stored: dict[bytes, CursorPosition | Status] = {}
 
-    async def _check_stream(self, name: str, metadata: Metadata) -> None:
-        """Raise NOT_FOUND if the client's position refers to an earlier, deleted stream of the same name."""
-        created = next((value for key, value in metadata if key == STREAM_CREATED_HEADER), None)
-        if created is not None and created == self._created(name):
-            return
-        await self._refresh_metadata()
-        if created is not None and created != self._created(name):
-            text = f"the position belongs to a stream {shown(name)} that was deleted"
-            raise rpc_error(Reason.STREAM_DELETED, text)
+        async def missing() -> Cursors:
+            leader = await self._leading(number)
+            role = leader.leader_role
+            # The index lacks the sets that wait for their commit.
+            if role is None or not await _is_committed(leader, role, leader.log.next_offset):
+                raise MessageNotStoredError(f"the leader of {leader} has changed")
+            stored.update(await self.fetch_all(number, cursors))
+            return {
+                key: cursors[key]
+                for key, position in stored.items()
+                if isinstance(position, CursorPosition)
+                and position.offset != cursors[key].offset
+                and (position.offset == NO_POSITION or (copied and position.copied))
+            }
 
-    async def _check_member(self, group_id: str, instance: str) -> None:
-        """Raise ABORTED if a group member has been replaced by another instance with the same consumer id.
+        try:
+            async with _bounded(False, "stored"):
+                await self._write(number, cursor_id, missing, copied=copied)
+        except MessageNotStoredError as error:
+            raise _not_stored(error) from error
+        _raise_first(stored)
 
-        The new instance fetches its position after joining, and that fetch refreshes this server's metadata.
-        From then on the old instance is rejected, so it cannot overwrite what the new one has read.
+    def _refusals(self, batch: CursorBatch, cursors: Cursors) -> dict[bytes, Status]:
+        """Refuse the positions of deleted streams, of replaced members, and of partitions that have moved.
+
+        A partition's next owner fetches its position, and that fetch refreshes this server's metadata. From
+        then on the former owner is refused, so it cannot overwrite what the next one has read.
         """
-        if self._may_store(group_id, instance):
-            return
-        await self._refresh_metadata()
-        if not self._may_store(group_id, instance):
-            text = (
-                f"this consumer instance is no longer a member of group {shown(group_id)}; another instance "
-                "may have replaced it, or it was silent for too long"
-            )
-            raise rpc_error(Reason.ABORTED, text)
+        group_id = batch.cursor_id.removeprefix(GROUP_CURSORS)
+        group = self._state.groups.get(group_id)
+        names = () if group is None else self._instances.members(group, batch.instance)
+        is_member = (
+            not batch.instance or group_id == batch.cursor_id or self._may_store(group, batch.instance)
+        )
+        refusals: dict[bytes, Status] = {}
+        for key, cursor in cursors.items():
+            stream = self._state.streams.get(cursor.stream)
+            if cursor.stream_created and (stream is None or cursor.stream_created != str(stream.creation_ns)):
+                text = f"the position belongs to a stream {shown(cursor.stream)} that was deleted"
+                refusals[key] = ErrorStatus(Reason.STREAM_DELETED, text)
+            elif batch.as_owner:
+                if not any(group and group.owns(name, cursor.stream, cursor.partition) for name in names):
+                    refusals[key] = _not_owner(group_id, cursor)
+            elif not is_member:
+                text = (
+                    f"this consumer instance is no longer a member of group {shown(group_id)}; another "
+                    "instance may have replaced it, or it was silent for too long"
+                )
+                refusals[key] = ErrorStatus(Reason.ABORTED, text)
+        return refusals
 
-    async def _check_owner(self, group_id: str, instance: str, stream: str, partition: int) -> None:
-        """Raise ABORTED unless a member owns a partition. As in `_check_member`, a fetch ends staleness."""
-
-        def is_owner() -> bool:
-            group = self._state.groups.get(group_id)
-            return group is not None and any(
-                group.owns(name, stream, partition) for name in self._instances.members(group, instance)
-            )
-
-        if not is_owner():
-            await self._refresh_metadata()
-        if not is_owner():
-            text = (
-                f"this member of group {shown(group_id)} no longer owns partition {partition} of stream "
-                f"{shown(stream)}, so the next owner repeats its uncommitted messages; if handling them took "
-                "too long, use smaller batches or a longer handover timeout"
-            )
-            raise rpc_error(Reason.ABORTED, text)
-
-    def _may_store(self, group_id: str, instance: str) -> bool:
-        group: ConsumerGroupRecord | None = self._state.groups.get(group_id)
+    def _may_store(self, group: ConsumerGroupRecord | None, instance: str) -> bool:
         # Members that use other client libraries have no instance id.
         return group is None or any(self._instances.members(group, each) for each in (instance, ""))
-
-    def _created(self, name: str) -> str | None:
-        stream = self._state.streams.get(name)
-        return None if stream is None else str(stream.creation_ns)
 
     async def _refresh_metadata(self) -> None:
         """Apply all metadata operations that were committed before the call."""
@@ -302,8 +351,8 @@ class CursorStore:
                 return await use(self._index(leader))
             except LogClosedError:
                 continue  # the partition was paused, or the server is stopping
-            except (CursorsDamagedError, LogError, OSError) as error:
-                raise rpc_error(Reason.INTERNAL, f"the cursor could not be read: {error}") from error
+            except (LogError, OSError) as error:
+                raise _unreadable(error) from error
 
     async def warm(self) -> None:
         """Build the indexes of all partitions, so that the first fetch after a start is fast."""
@@ -322,6 +371,14 @@ class CursorStore:
                 _logger.warning("cursors in partition %d could not be read: %s", metadata.id, error)
             except Exception as error:
                 report_failure("cursors", f"{CURSORS_STREAM}/{metadata.id}", error)
+
+    def by_partition(self, batch: CursorBatch) -> dict[int, dict[bytes, BatchedCursor]]:
+        """Divide cursors among the partitions of `__cursors`. Raises RpcFailedError."""
+        divided: dict[int, dict[bytes, BatchedCursor]] = {}
+        for cursor in batch.cursors:
+            key = cursor_key(cursor.stream, cursor.partition, batch.cursor_id)
+            divided.setdefault(self._find(key)[1], {})[key] = cursor
+        return divided
 
     def _find(self, key: bytes) -> tuple[StreamRecord, int]:
         """Return the stream `__cursors` and the partition that stores a key."""
@@ -353,46 +410,52 @@ class CursorStore:
             index = self._indexes[number] = CursorIndex(partition, share, self._directory)
         return index
 
-    async def _store(
-        self,
-        cursors: StreamRecord,
-        number: int,
-        key: bytes,
-        value: bytes,
-        wait_ready: Callable[[int], Awaitable[object]],
-    ) -> api_pb2.Ack:
-        """Publish a message to partition `number` of `__cursors` and return its ack.
 
-        `wait_ready` is awaited before each attempt, and returns when the partition is ready for messages.
-        """
-        while True:
-            await wait_ready(number)
-            with trio.move_on_after(ACK_TIMEOUT):
-                try:
-                    ack = await self._publisher.publish(cursors, number, key=key, value=value)
-                except OutcomeUnknownError:
-                    continue  # storing a position twice is harmless
-                except MessageNotStoredError as error:
-                    current = self._state.streams.get(CURSORS_STREAM)
-                    if current is not None and current.partitions[number].paused:
-                        continue  # it was paused meanwhile, and `wait_ready` resumes it
-                    await wait_ready(number)  # if the leader has changed, this sends the client there
-                    text = f"the cursor could not be stored: {error}"
-                    raise rpc_error(Reason.INTERNAL, text) from error
-                assert ack is not None, "a message with the policy ALL has an ack"
-                return ack
+def _append(leader: PartitionReplica, role: LeaderRole, records: list[_Record]) -> int | None:
+    """Append records, and return the offset of the first, or None if the leader stores nothing now."""
+    subject = leader.stream.partition_subject(leader.metadata.id).encode()
+    builder = BatchBuilder()
+    try:
+        for count, (key, position, value) in enumerate(records, 1):
+            builder.add_record(key=key, value=value, timestamp=position.stored_ns, subject=subject)
+            if (builder.size >= BATCH_BYTES or count == len(records)) and not role.append_own(builder):
+                return None
+    except (OSError, LogError) as error:
+        role.refuse_failed_batch(error)
+        raise MessageNotStoredError(f"{leader} cannot be written: {error}") from error
+    return None if role.ended else leader.log.next_offset - len(records)
 
-    @asynccontextmanager
-    async def _locked(self, key: bytes) -> AsyncIterator[None]:
-        entry = self._locks.setdefault(key, _CursorLock())
-        entry.calls += 1
-        try:
-            async with entry.lock:
-                yield
-        finally:
-            entry.calls -= 1
-            if not entry.calls:
-                del self._locks[key]
+
+async def _is_committed(leader: PartitionReplica, role: LeaderRole, end: int) -> bool:
+    """Wait for the commit of the offsets before `end`. Returns False if the leadership ends before."""
+    while not (role.ended or leader.cut_off):
+        if leader.replica_log.high_watermark + 1 >= end:
+            return True
+        await leader.waiters.wait()
+    return False
+
+
+def _raise_first(results: Mapping[bytes, CursorPosition | Status]) -> None:
+    for result in results.values():
+        if isinstance(result, Status):
+            raise RpcFailedError(result)
+
+
+def _not_stored(error: MessageNotStoredError, reason: Reason = Reason.INTERNAL) -> RpcFailedError:
+    return rpc_error(reason, f"the cursor could not be stored: {error}")
+
+
+def _unreadable(error: Exception) -> RpcFailedError:
+    return rpc_error(Reason.INTERNAL, f"the cursor could not be read: {error}")
+
+
+def _not_owner(group_id: str, cursor: BatchedCursor) -> Status:
+    text = (
+        f"this member of group {shown(group_id)} no longer owns partition {cursor.partition} of stream "
+        f"{shown(cursor.stream)}, so the next owner repeats its uncommitted messages; if handling them took "
+        "too long, use smaller batches or a longer handover timeout"
+    )
+    return ErrorStatus(Reason.ABORTED, text)
 
 
 async def finish_all(calls: Iterable[Callable[[], Awaitable[None]]]) -> None:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import defaultdict
 from collections.abc import AsyncIterator
 
 import trio
@@ -23,6 +22,7 @@ from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, is_temp
 from liftbridge.broker.groups.consume.feed import PartitionFeed
 from liftbridge.broker.groups.consume.responses import ResponseQueue
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
+from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.validation import shown
 from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.net.rpc.errors import reason_of
@@ -34,6 +34,7 @@ from liftbridge.protocol.group_partitions import OwnedPartition, Tenure
 from liftbridge.protocol.group_window import WorkWindow
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.backoff import ExponentialBackoff
 
 DEFAULT_TIMEOUT = 60.0
 # The coordinator need not limit a handover, because this server ends a call that makes no progress.
@@ -42,6 +43,10 @@ HANDOVER_TIMEOUT_MS = 0xFFFFFFFF
 MAX_WORK_TIMEOUT = 900.0
 HEARTBEAT_INTERVAL = 5.0
 CHECKPOINT_INTERVAL = 1.0
+# How long positions are retried before that counts as a failure. It covers a failover of the cursors' leader.
+_FAILOVER_TIMEOUT = 6.0
+_FIRST_RETRY_DELAY = 0.02
+_MAX_RETRY_DELAY = 0.5
 # The timeout for storing the positions of a broken call. A shutdown may be delayed by this much.
 _CLEANUP_TIMEOUT = 2.0
 # A status cannot follow half of a response, so a client that has stopped reading gets this long to continue.
@@ -77,8 +82,8 @@ class ConsumeCall:
         self._timeout = settings.timeoutMs / 1000 or DEFAULT_TIMEOUT
         window = WorkWindow(self._timeout, settings.maxUncommitted)
         self._responses = ResponseQueue(cluster.request, self._member, window)
-        # An older position must not overwrite a newer one.
-        self._store_locks: defaultdict[tuple[str, int], trio.Lock] = defaultdict(trio.Lock)
+        # One write at a time, because an older position must not overwrite a newer one.
+        self._storing = CoalescedCall(self._store_changed)
         self._failure: RpcFailedError | None = None
         self._drain_deadline = math.inf
         self._awaits_reconnect = False
@@ -305,8 +310,9 @@ class ConsumeCall:
         owned.revoke()
         if feed.is_announced:
             await self._responses.announce(ConsumeResponse.REVOKED, owned)
-        while await self._store(owned) is not None and owned.needs_storing:  # noqa: ASYNC110 (a retry)
-            await trio.sleep(CHECKPOINT_INTERVAL)
+        backoff = ExponentialBackoff(_FIRST_RETRY_DELAY, _MAX_RETRY_DELAY)
+        while owned.needs_storing and owned in await self._storing.ask():  # noqa: ASYNC110 (a retry)
+            await trio.sleep(backoff.next_delay())
         self._member.release(owned)
         self._waiting_heartbeat.cancel()
 
@@ -322,31 +328,28 @@ class ConsumeCall:
             await trio.sleep(CHECKPOINT_INTERVAL)
 
     async def _store_all(self) -> RpcFailedError | None:
-        """Store all positions concurrently, and return the first error."""
-        errors: list[RpcFailedError | None] = []
+        """Store all positions, with retries during a failover, and return the first error."""
+        backoff = ExponentialBackoff(_FIRST_RETRY_DELAY, _MAX_RETRY_DELAY)
+        give_up_at = trio.current_time() + _FAILOVER_TIMEOUT
+        errors = await self._storing.ask()
+        while any(map(is_temporary, errors.values())) and trio.current_time() < give_up_at:
+            await trio.sleep(backoff.next_delay())
+            lost = {owned: error for owned, error in errors.items() if owned.lost and not is_temporary(error)}
+            errors = lost | await self._storing.ask()
+        return next(iter(errors.values()), None)
 
-        async def store(owned: OwnedPartition) -> None:
-            errors.append(await self._store(owned))
-
-        async with trio.open_nursery() as tasks:
-            for owned in self._member.owned.values():
-                if owned.needs_storing:
-                    tasks.start_soon(store, owned)
-        return next(filter(None, errors), None)
-
-    async def _store(self, owned: OwnedPartition) -> RpcFailedError | None:
-        """Store a position if it has changed. Return the status that tells a client why that has failed."""
-        try:
-            async with self._store_locks[owned.key]:
-                if owned.needs_storing:
-                    await self._cluster.store_position(owned)
-        except RpcFailedError as error:
-            if is_temporary(error):
-                return rpc_error(Reason.UNAVAILABLE, f"{error.status.status_message}; call again")
+    async def _store_changed(self) -> dict[OwnedPartition, RpcFailedError]:
+        """Store the positions that have changed. Return the statuses that tell a client why some failed."""
+        errors = {}
+        for owned, error in (await self._cluster.store_positions()).items():
             reason = reason_of(error.status)
+            if is_temporary(error):
+                errors[owned] = rpc_error(Reason.UNAVAILABLE, f"{error.status.status_message}; call again")
+                continue
             if reason in (Reason.STREAM_DELETED, Reason.ABORTED):
                 owned.revoke(Tenure.LOST)
             else:
                 self._fail(error, 0)
-            return None if reason == Reason.STREAM_DELETED else error
-        return None
+            if reason != Reason.STREAM_DELETED:
+                errors[owned] = error
+        return errors

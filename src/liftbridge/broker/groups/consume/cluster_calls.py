@@ -1,7 +1,8 @@
 """The requests that the member of a `Consume` call makes to the coordinator, the cursors and the leaders.
 
-Each is served by this server's own handler, or else forwarded in the name of the call's client. Only
-forwarded requests are authorized again, so the client must be allowed to make all of them.
+Positions are stored and fetched in batches. Any other request is served by this server's own handler, or else
+forwarded in the name of the call's client. Only forwarded requests are authorized again, so the client must
+be allowed to make all of them.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from google.protobuf.message import Message
 from liftbridge.broker.forwarding.callers import USER_AGENT
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.forwarding.relay import ResponseRelay
+from liftbridge.broker.internal_streams.cursor_batches import FETCH, SET, CursorBatchRouter, Results
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.net.rpc import (
     CallContext,
     EncodedGrpcMessages,
@@ -30,9 +33,10 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.net.rpc.errors import reason_of
 from liftbridge.proto import api_pb2
+from liftbridge.proto.positions_pb2 import BatchedCursor, CursorBatch
 from liftbridge.protocol import reasons
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
-from liftbridge.protocol.group_member import MAX_CONCURRENT_PARTITIONS, Member
+from liftbridge.protocol.group_member import Member
 from liftbridge.protocol.group_partitions import OwnedPartition
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import API_SERVICE, GAPS_HEADER, STREAM_CREATED_HEADER
@@ -76,13 +80,20 @@ class ClusterCalls:
     """The requests of one member. Its methods raise RpcFailedError."""
 
     def __init__(
-        self, controller: MetadataController, local: LocalHandlers, request: RpcRequest, member: Member
+        self,
+        controller: MetadataController,
+        cursors: CursorBatchRouter,
+        local: LocalHandlers,
+        request: RpcRequest,
+        member: Member,
     ) -> None:
         self.controller = controller
         self.request = request
         self.member = member
         self._local = local
-        self._cursor_calls = trio.CapacityLimiter(MAX_CONCURRENT_PARTITIONS)
+        self._cursors = cursors
+        self._unfetched: dict[OwnedPartition, None] = {}
+        self._fetching = CoalescedCall(self._fetch_positions)
 
     async def heartbeat(
         self, message: api_pb2.FetchConsumerGroupAssignmentsRequest
@@ -96,36 +107,68 @@ class ClusterCalls:
         )
 
     async def fetch_position(self, owned: OwnedPartition) -> int:
-        message = api_pb2.FetchCursorRequest(
-            stream=owned.stream, partition=owned.partition, cursorId=self.member.cursor_id
-        )
-        async with self._cursor_calls:
-            context = self._context("FetchCursor", TIMEOUT)
-            response = await self._unary(
-                context,
-                message,
-                partial(self._local.fetch_cursor, message, context),
-                api_pb2.FetchCursorResponse,
-            )
-        return response.offset
+        """Return a partition's cursor. Concurrent callers share their requests."""
+        self._unfetched[owned] = None
+        try:
+            result = (await self._fetching.ask())[owned.key]
+        finally:
+            del self._unfetched[owned]
+        if not isinstance(result, int):
+            raise RpcFailedError(result)
+        return result
 
-    async def store_position(self, owned: OwnedPartition) -> None:
-        """Store a position. The caller must not store the same one concurrently."""
-        async with self._cursor_calls:
-            position = owned.position
-            message = api_pb2.SetCursorRequest(
+    async def _fetch_positions(self) -> Results:
+        batch = CursorBatch(cursor_id=self.member.cursor_id)
+        for owned in self._unfetched:
+            batch.cursors.add(stream=owned.stream, partition=owned.partition)
+        return await self._cursors.ask(FETCH, batch, self._fetch_cursor)
+
+    async def store_positions(self) -> dict[OwnedPartition, RpcFailedError]:
+        """Store the positions that have changed, and return the errors. Calls must not overlap."""
+        member = self.member
+        batch = CursorBatch(cursor_id=member.cursor_id, instance=member.instance, as_owner=True)
+        changed = [
+            (owned, owned.position, owned.position.handled)
+            for owned in member.owned.values()
+            if owned.needs_storing
+        ]
+        for owned, position, offset in changed:
+            batch.cursors.add(
                 stream=owned.stream,
                 partition=owned.partition,
-                cursorId=self.member.cursor_id,
-                offset=position.handled,
-                instance=self.member.instance,
-                asOwner=True,
+                offset=offset,
+                stream_created=str(position.created),
             )
-            context = self._context("SetCursor", TIMEOUT, (STREAM_CREATED_HEADER, str(position.created)))
-            await self._unary(
-                context, message, partial(self._local.set_cursor, message, context), api_pb2.SetCursorResponse
-            )
-        position.stored = message.offset
+        results = await self._cursors.ask(SET, batch, self._set_cursor) if changed else {}
+        errors = {}
+        for owned, position, offset in changed:
+            if isinstance(result := results.get((owned.stream, owned.partition), offset), int):
+                position.stored = offset
+            else:
+                errors[owned] = RpcFailedError(result)
+        return errors
+
+    async def _fetch_cursor(self, cursor: BatchedCursor) -> int:
+        message = api_pb2.FetchCursorRequest(
+            stream=cursor.stream, partition=cursor.partition, cursorId=self.member.cursor_id
+        )
+        context = self._context("FetchCursor", TIMEOUT)
+        local = partial(self._local.fetch_cursor, message, context)
+        return (await self._unary(context, message, local, api_pb2.FetchCursorResponse)).offset
+
+    async def _set_cursor(self, cursor: BatchedCursor) -> int:
+        message = api_pb2.SetCursorRequest(
+            stream=cursor.stream,
+            partition=cursor.partition,
+            cursorId=self.member.cursor_id,
+            offset=cursor.offset,
+            instance=self.member.instance,
+            asOwner=True,
+        )
+        context = self._context("SetCursor", TIMEOUT, (STREAM_CREATED_HEADER, cursor.stream_created))
+        local = partial(self._local.set_cursor, message, context)
+        await self._unary(context, message, local, api_pb2.SetCursorResponse)
+        return cursor.offset
 
     async def subscribe(
         self,

@@ -18,6 +18,8 @@ from liftbridge.broker.groups.consume.call import (
 )
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, LocalHandlers
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
+from liftbridge.broker.internal_streams.cursor_batches import CursorBatchRouter
+from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import HANDOVER_LEVEL
 from liftbridge.net.rpc import RpcRequest
@@ -35,10 +37,17 @@ _STARTS = (api_pb2.NEW_ONLY, api_pb2.EARLIEST, api_pb2.LATEST, api_pb2.OFFSET, a
 class ConsumeHandler:
     """The handler of all `Consume` calls of a server."""
 
-    def __init__(self, services: ServiceRegistry, groups: ConsumerGroupManager, local: LocalHandlers) -> None:
+    def __init__(
+        self,
+        services: ServiceRegistry,
+        groups: ConsumerGroupManager,
+        cursors: CursorStore,
+        local: LocalHandlers,
+    ) -> None:
         self._access = services[AccessControlService]
         self._controller = services[ClusterService].controller
         self._groups = groups
+        self._cursors = CursorBatchRouter(cursors, services[ClusterService].cluster.requests)
         self._local = local
         self._calls: dict[ConsumeCall, None] = {}
         self._is_stopping = False
@@ -58,7 +67,7 @@ class ConsumeHandler:
             if self._is_stopping:
                 raise stopping_error()
             member = _member_of(first.open)
-            cluster = ClusterCalls(self._controller, self._local, request, member)
+            cluster = ClusterCalls(self._controller, self._cursors, self._local, request, member)
             call = ConsumeCall(first.open, _filter_of(first.open), self._groups, cluster)
             self._calls[call] = None
             stack.callback(self._calls.pop, call)
