@@ -33,6 +33,7 @@ class JobDelayTracker:
     expiring_until: int
 
 class InboundHttp2Stream:
+    send_window: int
     ended: bool
     finished: bool
     receive_window: int
@@ -671,7 +672,6 @@ class MessageIntake(InlineRequestHandler):
     def close(self) -> None: ...
 
 class GrpcCallStream(InboundHttp2Stream):
-    send_window: int
     max_message: int
     needed: int
     responding: bool

@@ -18,6 +18,7 @@ cdef class InboundHttp2Stream:
     cdef public bint ended  # whether the client has ended its side of the stream
     cdef public bint finished  # whether the handler has stopped reading
     cdef public int64_t receive_window  # how many bytes the client may send
+    cdef public int64_t send_window  # how many bytes the client accepts
     cdef ByteBuffer inbound
     cdef size_t start
     cdef size_t fresh  # bytes received since the last `on_data`
@@ -101,4 +102,4 @@ cdef class ConnectionFlowControl:
     cdef void fund(self, int64_t window) noexcept
     cdef int announce(self, int64_t stream_window) except -1
     cdef int set_stream_window(self, int64_t stream_window) except -1
-    cdef bint handle_control_frame(self, const uint8_t* frame) except -1
+    cdef bint handle_control_frame(self, const uint8_t* frame, uint32_t stream_id) except -1

@@ -109,7 +109,7 @@ def data_frames(uint32_t stream_id, data, size_t max_frame_size) -> bytes:
 
 
 cdef class InboundHttp2Stream:
-    """The receive buffer and receive window of one HTTP/2 stream.
+    """The receive buffer and the windows of one HTTP/2 stream.
 
     Subclasses define `on_data`. `Http2FrameReader` calls it for each stream that got data, before it handles later
     frames.
@@ -305,9 +305,8 @@ cdef class Http2FrameReader:
                 if stream is not None and self.put_data(stream, p[4], p + FRAME_HEADER, length):
                     continue
             self.notify_streams()
-            if not stream_id and self.flow is not None and not self.in_header_block:
-                if self.flow.handle_control_frame(p):
-                    continue
+            if self.flow is not None and not self.in_header_block and self.flow.handle_control_frame(p, stream_id):
+                continue
             if p[3] == FRAME_HEADERS and p[4] == FLAG_END_HEADERS and self.take_whole_call(p, length, stream_id):
                 known = 0
                 stream = None
@@ -587,14 +586,18 @@ cdef class ConnectionFlowControl:
             self.writer.write_urgent(PING_ACK_HEADER + PROBE_PAYLOAD)
         return 0
 
-    cdef bint handle_control_frame(self, const uint8_t* frame) except -1:
-        """Handle a whole frame of stream 0 if it is the PING or WINDOW_UPDATE that grpc-go sends for each response.
+    cdef bint handle_control_frame(self, const uint8_t* frame, uint32_t stream_id) except -1:
+        """Handle a whole frame if it is a PING or WINDOW_UPDATE that gRPC libraries send for each response.
 
         Returns False, with no effect, for other frames and for those that count as a flood or must wake a sender.
         """
         cdef bytes payload
         cdef int64_t increment
-        if frame[3] == FRAME_PING and frame_length(frame) == 8 and not frame[4] & FLAG_ACK and self.due_ping:
+        cdef InboundHttp2Stream stream
+        cdef int64_t* window = &self.send_window
+        if frame[3] == FRAME_PING and frame_length(frame) == 8:
+            if stream_id or frame[4] & FLAG_ACK or not self.due_ping:
+                return False
             self.due_ping = False
             payload = frame[FRAME_HEADER:FRAME_HEADER + 8]
             if payload != PROBE_PAYLOAD or self.probe_waits:
@@ -608,9 +611,13 @@ cdef class ConnectionFlowControl:
             return True
         if frame[3] != FRAME_WINDOW_UPDATE or frame_length(frame) != 4 or not self.due_updates:
             return False
+        if stream_id:
+            if (stream := self.reader.streams.get(stream_id)) is None:
+                return False
+            window = &stream.send_window
         increment = (<int64_t> frame[9] << 24) | (frame[10] << 16) | (frame[11] << 8) | frame[12]
-        if not increment or self.send_window <= 0 or self.send_window + increment > MAX_WINDOW:
+        if not increment or window[0] <= 0 or window[0] + increment > MAX_WINDOW:
             return False
         self.due_updates -= 1
-        self.send_window += increment
+        window[0] += increment
         return True

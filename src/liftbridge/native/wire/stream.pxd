@@ -6,7 +6,6 @@ cdef class InlineRequestHandler:
 cdef class GrpcCallStream(InboundHttp2Stream):
     cdef readonly ConnectionFlowControl flow
     cdef readonly uint32_t id
-    cdef public int64_t send_window  # how many bytes the client accepts
     cdef public size_t max_message  # the maximum size of a request in bytes
     cdef public int64_t needed  # how many bytes the waiting handler needs, 0 while it does not wait
     cdef public bint responding  # whether the response has begun
