@@ -1,5 +1,6 @@
 """A leader stores the messages of publish calls directly, and queues their copies for NATS."""
 
+import math
 import re
 
 import pytest
@@ -107,7 +108,7 @@ def test_message_waits_until_the_leader_admits_it(leader):
 
 @pytest.mark.parametrize("change", ["reconnected", "overdue", "shared", "idle", "larger"])
 def test_messages_wait_for_their_copies_after_a_change(leader, monkeypatch, change):
-    leader.copies.is_overdue = change == "overdue"
+    leader.copies.overdue_at = 0 if change == "overdue" else math.inf
     leader.partition.is_shared = change == "shared"
     leader.server.table.touch()
     if change == "reconnected":
@@ -139,7 +140,7 @@ def test_mark_does_not_count_for_the_limit_of_the_stream(leader, tmp_path):
 
 def test_copies_take_limited_memory_while_nats_confirms_none(leader):
     value = bytes(500_000)
-    leader.copies.is_overdue = True
+    leader.copies.overdue_at = 0
     assert len(leader.publish(*[value] * 20)) < 20
     assert UNCONFIRMED_LIMIT < leader.copies.size <= UNCONFIRMED_LIMIT + len(value)
     leader.cluster.settle()

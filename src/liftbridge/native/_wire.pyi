@@ -99,7 +99,7 @@ class ReceiveCounters:
 class NatsRepublishBuffer:
     waiters: dict[PartitionIntake, None]
     is_urgent: bool
-    is_overdue: bool
+    overdue_at: float
     enabled: bool
     marks_no_ack: bool
     marks_shared: bool
@@ -109,7 +109,9 @@ class NatsRepublishBuffer:
     total: Final[int]
     repeated: Final[int]
     dropped: Final[int]
-    def __init__(self, read_cycle: ReadCycle, upstream: SendBuffer) -> None: ...
+    def __init__(
+        self, read_cycle: ReadCycle, upstream: SendBuffer, clock: Callable[[], float] = ...
+    ) -> None: ...
     def send(self) -> int: ...
     def confirm(self, size: int, count: int) -> None: ...
     def expect_late_copies(self) -> None: ...

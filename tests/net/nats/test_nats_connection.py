@@ -600,7 +600,7 @@ async def test_responsive_server_keeps_its_connection(tmp_path, mock_clock):
     with start(tmp_path) as nats:
         paced = trio.Event()
 
-        async def pace():
+        async def pace(_):
             if not paced.is_set():
                 paced.set()
                 # Far beyond the timeout for silent servers, which does not apply while reading is paused.
@@ -618,7 +618,7 @@ async def test_flush_waits_for_unread_messages(tmp_path, mock_clock):
     with start(tmp_path) as nats:
         held = trio.Event()
 
-        async def pace():
+        async def pace(_):
             if inbox.values and not held.is_set():
                 held.set()
                 await trio.testing.wait_all_tasks_blocked()

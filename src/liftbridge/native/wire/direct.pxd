@@ -24,7 +24,8 @@ cdef class NatsRepublishBuffer:
     cdef bint due  # whether `flush` will be called
     cdef public dict waiters  # as keys, the objects whose `on_confirmation` the subclass has to call
     cdef public bint is_urgent  # whether a confirmation is needed now
-    cdef public bint is_overdue  # whether NATS is slow to confirm
+    cdef object clock
+    cdef public double overdue_at  # from when NATS counts as slow to confirm, on `clock`
     cdef public bint enabled  # whether all servers of the cluster understand copy marks
     cdef public bint marks_no_ack  # whether they all understand the mark in records (no_ack.h)
     cdef public bint marks_shared  # and expect it on the messages that another stream acks
@@ -34,6 +35,7 @@ cdef class NatsRepublishBuffer:
     cdef readonly uint64_t total, repeated, dropped
 
     cdef inline bint is_full(self) noexcept
+    cdef inline bint is_overdue(self) except -1
     # How many of the latest copies NATS may deliver again.
     cdef inline uint32_t repeatable(self, int64_t now) noexcept
     cdef int notify_confirmation(self, waiter) except -1

@@ -43,9 +43,11 @@ cdef class NatsRepublishBuffer:
     Subclasses define `wake`, which is called when the queue gets its first copy, and when `is_urgent` is set.
     """
 
-    def __init__(self, ReadCycle read_cycle not None, SendBuffer upstream not None):
+    def __init__(self, ReadCycle read_cycle not None, SendBuffer upstream not None, clock=time.monotonic):
         self.read_cycle = read_cycle
         self.upstream = upstream
+        self.clock = clock
+        self.overdue_at = INFINITY
         self.waiters = {}
         self.flush = self.send_due
         self.generation = 1
@@ -60,6 +62,9 @@ cdef class NatsRepublishBuffer:
 
     cdef inline bint is_full(self) noexcept:
         return self.data.length > UNCONFIRMED_LIMIT
+
+    cdef inline bint is_overdue(self) except -1:
+        return self.overdue_at != INFINITY and self.clock() >= self.overdue_at
 
     cdef inline uint32_t repeatable(self, int64_t now) noexcept:
         if now < self.late_until and self.total - self.late_from < MAX_LATE_COPIES:

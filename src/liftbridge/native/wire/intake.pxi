@@ -135,7 +135,7 @@ cdef class PartitionIntake:
         if self.is_misplaced(header, body):
             return part.fail(PART_REFUSED, PARTITIONS_ADDED)
         if route.is_copied:
-            if self.copies.is_overdue and self.copies.is_full():
+            if self.copies.is_overdue() and self.copies.is_full():
                 return part.fail(PART_DECLINED, NATS_STALLED)
             if not -ACCEPTANCE_VALID_NS <= now - self.copied_at <= ACCEPTANCE_VALID_NS:
                 self.accepted_generation = 0
@@ -168,7 +168,7 @@ cdef class PartitionIntake:
 
     cdef bint may_store_first(self, const PartHeader* header, const uint8_t* body) noexcept:
         return (
-            not (self.has_other_recorders or self.copies.is_overdue or self.copies.is_full())
+            not (self.has_other_recorders or self.copies.is_overdue() or self.copies.is_full())
             and self.accepted_generation == self.copies.generation
             and largest_envelope(header, body) <= self.accepted_size + SIZE_TOLERANCE
         )

@@ -95,7 +95,7 @@ class NatsConnection:
     Arguments:
         servers: NATS URLs. Other servers of the same NATS cluster are discovered.
         name, purpose: identify the connection in NATS monitoring. `purpose` also names its logger.
-        pace: called after every read. If it returns an awaitable, the next read waits for that.
+        pace: gets the number of messages of each read, and may return an awaitable that delays the next.
         ping_interval: the seconds between keepalive PINGs.
         read_cycle: pass this to share read cycles with other connections.
         echo: whether the connection's subscriptions receive what it publishes itself.
@@ -126,7 +126,7 @@ class NatsConnection:
         name: str,
         purpose: str,
         credentials: NatsCredentials,
-        pace: Callable[[], Awaitable[None] | None] | None = None,
+        pace: Callable[[int], Awaitable[None] | None] | None = None,
         ping_interval: float = PING_INTERVAL,
         read_cycle: ReadCycle | None = None,
         echo: bool = True,

@@ -43,7 +43,7 @@ MIN_VERSION = (2, 14, 3)
 class NatsLinkCallbacks(Protocol):
     """The callbacks through which a link reports to its `NatsConnection`, which documents them."""
 
-    pace: Callable[[], Awaitable[None] | None] | None
+    pace: Callable[[int], Awaitable[None] | None] | None
 
     def on_info(self, link: NatsLink) -> None: ...
     def on_error(self, link: NatsLink, text: str) -> None: ...
@@ -91,7 +91,8 @@ class NatsLink:
         self._subscriptions = subscriptions
         self._log = log
         self._ping_interval = ping_interval
-        self._last_received = trio.current_time()
+        self._now = trio.lowlevel.current_clock().current_time  # faster than `trio.current_time`
+        self._last_received = self._now()
         self._unanswered = 0  # PINGs that have timed out since data last arrived
         self._pause: Awaitable[None] | None = None  # awaited before the next read
         self._pacing = False
@@ -207,14 +208,15 @@ class NatsLink:
     def _on_received(self, data: memoryview) -> bool:
         """Handle data from the NATS server, and return whether reading may continue without a pause."""
         self.parser.feed(data)
-        self._last_received = trio.current_time()
+        self._last_received = self._now()
         was_silent = self._unanswered >= SILENT_PINGS
         self._unanswered = 0
         if was_silent:
             self._owner.on_silence_over(self)
+        before = self.parser.messages
         self._parse()
         if self._owner.pace is not None:
-            self._pause = self._owner.pace()
+            self._pause = self._owner.pace(self.parser.messages - before)
         return self._pause is None
 
     def _parse(self) -> None:

@@ -49,7 +49,6 @@ class IngestConnection:
         self.batch_count = 0
         self.blocked_ack_bytes = 0
         self.ack_latency = DurationHistogram(LATENCY_BOUNDS)
-        self._messages = 0
         self._down: PartitionHealthProblem | None = None  # created on demand
 
     @property
@@ -74,12 +73,10 @@ class IngestConnection:
             self.paused_by.remove(partition)
             self._released.set()
 
-    def _pace(self) -> Awaitable[None] | None:
+    def _pace(self, messages: int) -> Awaitable[None] | None:
         """Return an awaitable that delays the next read, or None in the usual case that no delay
         is needed."""
-        messages = self.connection.messages
-        flood = messages - self._messages >= FLOOD_MESSAGES and not self.acks_awaited
-        self._messages = messages
+        flood = messages >= FLOOD_MESSAGES and not self.acks_awaited
         self.acks_awaited = False
         if not flood and not self.paused_by and self._acks.writer.queued < MAX_PENDING:
             return None

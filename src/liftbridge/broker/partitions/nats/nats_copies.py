@@ -16,11 +16,11 @@ Tests: tests/system/server/test_server_direct.py.
 from __future__ import annotations
 
 import logging
+import math
 from contextlib import suppress
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.native._wire import NatsRepublishBuffer
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.net.sockets import ReadCycle
@@ -43,36 +43,32 @@ class NatsRepublishQueue(NatsRepublishBuffer):
     """
 
     def __init__(self, publishes: NatsConnection, read_cycle: ReadCycle) -> None:
-        super().__init__(read_cycle, publishes.writer)
+        self._now = trio.lowlevel.current_clock().current_time
+        super().__init__(read_cycle, publishes.writer, self._now)
         self._connection = publishes
         self._read_cycle = read_cycle
-        self._woken = AutoResetEvent()
+        self._pause = trio.CancelScope()  # ends when the next confirmation is due
         self._confirmed = trio.Event()
         self._reported = 0  # the value of `dropped` that was last logged
 
     def wake(self) -> None:
-        """Wake the task `run`. The base class calls this."""
-        self._woken.set()
+        """Schedule the next confirmation. The base class calls this."""
+        if self.is_urgent:
+            self._pause.cancel()
+        elif self.count:
+            self._pause.deadline = min(self._pause.deadline, self._now() + CONFIRM_DELAY)
 
     async def run(self) -> None:
         """Periodically confirm with a PING that NATS has received the copies, until cancelled."""
         while True:
-            while not (self.count or self.is_urgent):
-                await self._woken.wait()
-            with trio.move_on_after(CONFIRM_DELAY):
-                while not self.is_urgent:
-                    await self._woken.wait()
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._mark_overdue)
-                await self._confirm()
-                nursery.cancel_scope.cancel()
-            self.is_overdue = False
+            with trio.CancelScope() as self._pause:
+                self.wake()
+                await trio.sleep_forever()
+            self.overdue_at = self._now() + OVERDUE_SECONDS
+            await self._confirm()
+            self.overdue_at = math.inf
             self._notify()
             self._report_dropped()
-
-    async def _mark_overdue(self) -> None:
-        await trio.sleep(OVERDUE_SECONDS)
-        self.is_overdue = True
 
     async def _confirm(self) -> None:
         """Wait until NATS has the copies so far, on this connection or a later one."""
