@@ -64,7 +64,6 @@ cdef class LogAppender:
     cdef readonly object sync_lock
     cdef public list unsynced
     cdef public bint used
-    cdef public object _opener  # decompresses the batches received from the leader; None until it is needed
     cdef public int64_t synced_offset
     cdef public uint64_t _written_bytes    # since the log was opened
     cdef public uint64_t _synced_bytes

@@ -1,14 +1,16 @@
 """Types of the C core of the commit log. `_log.pyx` documents the functions."""
 
 import threading
+import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from typing_extensions import Buffer
 
 CRC32C_IMPLEMENTATION: Final[str]
 MAX_BATCH_BYTES: Final[int]
+COMPRESSIONS: Final[dict[str, int]]
 DEFAULT_READ_BYTES: Final[int]
 ATTRIBUTE_EXPIRY: Final[int]
 ATTRIBUTE_MESSAGE_IDS: Final[int]
@@ -39,41 +41,14 @@ class CorruptBatchError(LogError):
         self, path: Path, position: int, reason: str, first_offset: int = -1, next_offset: int = -1
     ) -> None: ...
 
-class BodyCodec(Protocol):
-    """Compresses, encrypts and opens the bodies of batches; for annotations only. `BatchCodec` implements it.
-
-    Several threads may call `encode` and `decode` at the same time.
-    """
-
-    @property
-    def encrypted(self) -> bool: ...
-    @property
-    def encodes(self) -> bool: ...
-    def encode(
-        self,
-        records: Buffer,
-        *,
-        attributes: int,
-        base_offset: int,
-        epoch: int,
-        count: int,
-        last_delta: int,
-        base_timestamp: int,
-        max_timestamp: int,
-    ) -> tuple[int, bytes]: ...
-    def decode(
-        self,
-        body: Buffer,
-        *,
-        attributes: int,
-        base_offset: int,
-        epoch: int,
-        count: int,
-        last_delta: int,
-        base_timestamp: int,
-        max_timestamp: int,
-        raw_length: int,
-    ) -> bytes: ...
+class BatchCodec:
+    encrypted: Final[bool]
+    encodes: Final[bool]
+    def __init__(
+        self, stream_id: uuid.UUID, partition: int, compression: str = "none", data_key: bytes | None = None
+    ) -> None: ...
+    def encode(self, records: Buffer, **header: int) -> tuple[int, bytes]: ...
+    def decode(self, body: Buffer, *, raw_length: int, **header: int) -> bytes: ...
 
 def crc32c(data: Buffer, crc: int = 0) -> int: ...
 def crc32c_software(data: Buffer, crc: int = 0) -> int: ...
@@ -167,20 +142,11 @@ class ReceivedBatches:
     def __getitem__(self, number: int) -> tuple[int, int, int, int]: ...
     def __iter__(self) -> Iterator[tuple[int, int, int, int]]: ...
     def base_offset(self, number: int) -> int: ...
-    def learn(
-        self,
-        known: DeduplicationState,
-        keys: KeyTable | None,
-        first: int,
-        stop: int,
-        opener: BodyCodec | None,
-    ) -> None: ...
-    def fingerprints(self, first: int, opener: BodyCodec | None) -> bytes | None: ...
+    def learn(self, known: DeduplicationState, keys: KeyTable | None, first: int, stop: int) -> None: ...
+    def fingerprints(self, first: int) -> bytes | None: ...
     def records(self, number: int) -> int: ...
     def base_timestamp(self, number: int) -> int: ...
-    def stored(
-        self, number: int, codec: BodyCodec | None, opener: BodyCodec | None, earliest: int, latest: int
-    ) -> bytes: ...
+    def stored(self, number: int, codec: BatchCodec | None, earliest: int, latest: int) -> bytes: ...
 
 def gap_batches(first: int, next_offset: int, epoch: int, timestamp: int) -> bytes: ...
 
@@ -195,7 +161,7 @@ class LogSegment:
         last_epoch: int = 0,
         last_crc: int = -1,
         end_offset: int = -1,
-        codec: BodyCodec | None = None,
+        codec: BatchCodec | None = None,
     ) -> None: ...
     fd: Final[int]
     path: Final[Path]
@@ -209,7 +175,7 @@ class LogSegment:
     last_epoch: Final[int]
     last_crc: Final[int]
     failed: Final[bool]
-    codec: Final[BodyCodec | None]
+    codec: Final[BatchCodec | None]
     end_offset: Final[int]
     proven_offset: Final[int]
     synced_offset: int
@@ -347,7 +313,7 @@ class CompactionKeyMap:
 
 class CompactedSegmentWriter:
     def __init__(
-        self, fd: int, path: Path, codec: BodyCodec | None = None, last_timestamp: int = 0
+        self, fd: int, path: Path, codec: BatchCodec | None = None, last_timestamp: int = 0
     ) -> None: ...
     end: Final[int]
     count: Final[int]

@@ -38,6 +38,8 @@ import os
 import threading
 import time
 from bisect import bisect_left
+from importlib import import_module
+from struct import Struct
 
 include "native/shared/filter_rules.pxi"
 include "native/log/declarations.pxi"
@@ -394,12 +396,12 @@ cdef class LogSegment:
             -1 if it is unknown.
         end_offset: the end of the offset range of a sparse segment, otherwise -1. A sparse segment is one that
             compaction or repair has written, so it may have gaps in its offsets.
-        codec: compresses and encrypts bodies (`liftbridge.log.batch_codec`). None leaves them unchanged.
+        codec: compresses and encrypts bodies. None leaves them unchanged.
     """
 
     cdef readonly int fd
     cdef readonly object path
-    cdef readonly object codec
+    cdef readonly BatchCodec codec
     cdef readonly int64_t base_offset
     cdef readonly int64_t next_offset
     cdef readonly int64_t end_offset
@@ -431,7 +433,7 @@ cdef class LogSegment:
     def __cinit__(
         self, int fd, path, int64_t base_offset, *,
         int64_t last_timestamp=0, uint64_t last_epoch=0, int64_t last_crc=-1, int64_t end_offset=-1,
-        codec=None,
+        BatchCodec codec=None,
     ):
         self.fd = fd
         self.path = path
@@ -556,7 +558,7 @@ cdef class LogSegment:
             self._write(batch, BATCH_HEADER, &info)
 
     cdef int _write_encoded(self, const uint8_t* content, batch_info* info) except -1:
-        cdef bytes body = encode_body(self.codec, content, info), batch
+        cdef bytes body = self.codec.encode_records(content, info), batch
         batch = PyBytes_FromStringAndSize(NULL, BATCH_HEADER + len(body))
         memcpy(PyBytes_AS_STRING(batch) + BATCH_HEADER, PyBytes_AS_STRING(body), len(body))
         return self._write(<uint8_t*> PyBytes_AS_STRING(batch), len(batch), info)
@@ -813,6 +815,7 @@ cdef int _raise_for(window* w, path) except -1:
 
 include "native/log/checksums.pxi"
 include "native/log/clock.pxi"
+include "native/log/codec.pxi"
 include "native/log/bodies.pxi"
 include "native/log/erased_keys.pxi"
 include "native/log/filter.pxi"

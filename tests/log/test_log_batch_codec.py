@@ -14,7 +14,8 @@ import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.log.batch_codec import CODEC_BITS, COMPRESSIONS, ENCRYPTED, MAX_RAW_LENGTH, BatchCodec
+from liftbridge._log import COMPRESSIONS, MAX_BATCH_BYTES, BatchCodec
+from liftbridge.log.layout import CODEC_MASK, ENCRYPTED
 
 STREAM = uuid.UUID("7d8ac2c5-9d0e-4c8b-8f0c-1f2e3d4c5b6a")
 KEY = bytes(range(32))
@@ -77,9 +78,9 @@ def decode(
 def test_encoded_batch_is_decoded_unchanged(records, header, compression, key, others, kind):
     writer = codec(compression, key)
     attributes, body = writer.encode(kind(records), attributes=others, **asdict(header))
-    assert attributes & ~(CODEC_BITS | ENCRYPTED) == others
+    assert attributes & ~(CODEC_MASK | ENCRYPTED) == others
     assert bool(attributes & ENCRYPTED) == (key is not None)
-    assert attributes & CODEC_BITS in (0, COMPRESSIONS[compression])
+    assert attributes & CODEC_MASK in (0, COMPRESSIONS[compression])
     # What a log compresses with now says nothing about what is in it.
     reader = codec("none", key)
     opened = reader.decode(kind(body), attributes=attributes, raw_length=len(records), **asdict(header))
@@ -90,7 +91,7 @@ def test_encoded_batch_is_decoded_unchanged(records, header, compression, key, o
 @pytest.mark.parametrize("key", [None, KEY])
 def test_compressible_batch_is_stored_smaller(compression, key):
     attributes, body = encode(codec(compression, key))
-    assert attributes & CODEC_BITS == COMPRESSIONS[compression]
+    assert attributes & CODEC_MASK == COMPRESSIONS[compression]
     assert len(body) < len(RECORDS) // 4
 
 
@@ -136,7 +137,7 @@ def test_encryption_authenticates_the_attributes(attributes):
         decode(codec("none", KEY), body, attributes)
 
 
-@pytest.mark.parametrize("length", [0, 1, len(RECORDS) - 1, len(RECORDS) + 1, MAX_RAW_LENGTH])
+@pytest.mark.parametrize("length", [0, 1, len(RECORDS) - 1, len(RECORDS) + 1, MAX_BATCH_BYTES])
 def test_encryption_authenticates_the_length(length):
     attributes, body = encode(codec("zstd", KEY))
     with pytest.raises(ValueError, match="does not authenticate"):
@@ -247,13 +248,13 @@ def test_impossible_length_is_rejected_before_allocation():
     tracemalloc.start()
     try:
         with pytest.raises(ValueError, match="cannot hold"):
-            decode(codec(), b"abc", 1, raw_length=MAX_RAW_LENGTH)
+            decode(codec(), b"abc", 1, raw_length=MAX_BATCH_BYTES)
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize("raw_length", [-1, MAX_RAW_LENGTH + 1])
+@pytest.mark.parametrize("raw_length", [-1, MAX_BATCH_BYTES + 1])
 @pytest.mark.parametrize("attributes", [0, 1, 2, 8])
 def test_an_impossible_length_is_refused(raw_length, attributes):
     with pytest.raises(ValueError, match="the limit is"):
@@ -262,7 +263,7 @@ def test_an_impossible_length_is_refused(raw_length, attributes):
 
 def test_batch_above_maximum_length_is_rejected():
     with pytest.raises(ValueError, match="the limit is"):
-        encode(codec("lz4"), bytes(MAX_RAW_LENGTH + 1))
+        encode(codec("lz4"), bytes(MAX_BATCH_BYTES + 1))
 
 
 @pytest.mark.parametrize("number", [3, 4, 5, 6, 7])
@@ -330,7 +331,7 @@ def test_codec_is_thread_safe(compression):
 def test_plain_codec_imports_no_compression_or_encryption():
     script = (
         "import sys, uuid\n"
-        "from liftbridge.log.batch_codec import BatchCodec\n"
+        "from liftbridge._log import BatchCodec\n"
         "import liftbridge.log, liftbridge.log.encryption_keys\n"
         "codec = BatchCodec(uuid.UUID(int=1), 0)\n"
         "header = dict(base_offset=0, epoch=0, count=1, last_delta=0, base_timestamp=0, max_timestamp=0)\n"

@@ -53,8 +53,8 @@ class Pair:
         """Let the leader store messages, and return the fingerprints that a follower would find."""
         log, first = self.leader.log, self.leader.log.next_offset
         self.leader.receive(messages)
-        payload, batches = log.reader.read_batches(first, 0)
-        return log.writer.fingerprints(ReceivedBatches(payload, first), len(batches))
+        payload, _ = log.reader.read_batches(first, 0)
+        return ReceivedBatches(payload, first).fingerprints(0)
 
     def replicate(self, *values):
         self.buffer.add_records(self.store(*values))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from harness import Server, run_command
 
-from liftbridge.log.batch_codec import BatchCodec
+from liftbridge._log import BatchCodec
 from liftbridge.log.encryption_keys import MasterKeyring, key_of
 from liftbridge.log.layout import BATCH_MAGIC, HEADER_BLOCK, parse_batch_header, parse_header_block
 

@@ -185,10 +185,9 @@ def limit_producers(tables: Iterable[DeduplicationState], max_bytes: int, now: i
 def ids_of(state: LogState, copied: Iterable[ReplicaBatchRange]) -> DeduplicationState:
     """Return the unexpired message ids of batches that another replica has sent for a repair."""
     ids = DeduplicationState()
-    opener = state.codecs.plain()
     ids.configure(state.options.dedup_window_ns, state.options.dedup_max_bytes)
     for each in copied:
         if each.batches is not None:
-            each.batches.learn(ids, None, 0, len(each.batches), opener)
+            each.batches.learn(ids, None, 0, len(each.batches))
     ids.expire(time.time_ns())
     return ids

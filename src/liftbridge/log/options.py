@@ -6,7 +6,7 @@ from dataclasses import dataclass, fields
 from functools import cached_property
 from math import ceil, inf
 
-from liftbridge.log.batch_codec import COMPRESSIONS
+from liftbridge._log import COMPRESSIONS
 
 MAX_SEGMENT_BYTES = (1 << 31) - 1  # positions in a segment must fit 32 bits, the last batch included
 

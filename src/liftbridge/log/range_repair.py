@@ -28,10 +28,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from liftbridge._log import (
     SEGMENT_HEADER_BYTES,
+    BatchCodec,
     CorruptBatchError,
     LogSegment,
     ReceivedBatches,
@@ -40,14 +40,13 @@ from liftbridge._log import (
     gap_batches,
 )
 from liftbridge.core.epochs import Epochs
-from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.errors import LogError
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
+from liftbridge.log.layout import ENCRYPTED
 from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.segment_swap import cleaned_path
 from liftbridge.log.segments import (
     LOST,
-    CodecFactory,
     PreviousBatchInfo,
     SealedSegment,
     has_valid_header,
@@ -58,9 +57,6 @@ from liftbridge.log.segments import (
 )
 from liftbridge.log.state import LogState
 from liftbridge.util.durable_files import write_all
-
-if TYPE_CHECKING:
-    from liftbridge._log import BodyCodec
 
 MISSING = "the data before the next file is missing"
 # Sync interval while a new file is written. One long sync at the end would delay the syncs of all logs.
@@ -262,7 +258,7 @@ class SegmentRepairOperation:
         end: int,
         copied: Sequence[ReplicaBatchRange],
     ) -> LogSegment:
-        codec: BodyCodec | None
+        codec: BatchCodec | None
         if old is None:
             codec, slots = self.log.codecs.fresh()
         else:
@@ -275,7 +271,7 @@ class SegmentRepairOperation:
         segment = LogSegment(fd, path, first, end_offset=end, codec=codec, **vars(before))
         segment.created = header.created
         write_all(fd, header.encode(slots), 0)
-        writer = _SparseSegmentWriter(segment, self.log.codecs)
+        writer = _SparseSegmentWriter(segment)
         if old is None:
             writer.fill(first, end, copied, self.behind)
         else:
@@ -323,9 +319,8 @@ def undamaged_parts(old: LogSegment) -> Iterator[tuple[int, int, tuple[int, int,
 class _SparseSegmentWriter:
     """A writer of a sparse segment that validates each batch as recovery would."""
 
-    def __init__(self, segment: LogSegment, codecs: CodecFactory) -> None:
+    def __init__(self, segment: LogSegment) -> None:
         self._segment = segment
-        self._codecs = codecs
         self._fd = segment.fileno()
         self._end = self._synced = SEGMENT_HEADER_BYTES
         self._lost: list[tuple[int, int]] = []
@@ -409,7 +404,7 @@ class _SparseSegmentWriter:
                 )
             earliest = segment.last_timestamp
             latest = max(behind.timestamp, earliest)
-            self._put(batches.stored(number, segment.codec, self._codecs.plain(), earliest, latest))
+            self._put(batches.stored(number, segment.codec, earliest, latest))
             self._check()
 
     def finish(self) -> None:

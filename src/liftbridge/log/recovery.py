@@ -48,7 +48,6 @@ from liftbridge._log import (
     find_batch,
     scan_batches,
 )
-from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.errors import LogDamagedError, LogIdentityMismatchError, LogMissingError
 from liftbridge.log.files import (
     DERIVED_SUFFIXES,
@@ -63,6 +62,7 @@ from liftbridge.log.files import (
 )
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import SegmentSummary, ends_with, load_index, read_summary, try_write_index
+from liftbridge.log.layout import ENCRYPTED
 from liftbridge.log.manifest import UNKNOWN_START, Manifest, ManifestEntry
 from liftbridge.log.migration import with_old_notes
 from liftbridge.log.segment_shift import finish_shifts

@@ -21,7 +21,7 @@ import threading
 import uuid
 from pathlib import Path
 
-from liftbridge.log.batch_codec import BatchCodec
+from liftbridge._log import BatchCodec
 from liftbridge.log.encryption_keys import (
     MASTER_KEY_VARIABLE,
     DamagedKeyError,
@@ -70,10 +70,6 @@ class SegmentCodecFactory:
             )
         data_key = new_data_key()
         return self._codec(data_key), encode_slot(self._keyring.wrap(data_key))
-
-    def plain(self) -> BatchCodec:
-        """Return a codec without encryption. It decodes batches of any compression type."""
-        return self._codec(None)
 
     def of(self, block: bytes, path: Path) -> BatchCodec:
         """Return the codec of an existing segment with this header block.

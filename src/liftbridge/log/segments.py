@@ -16,10 +16,11 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from liftbridge._log import (
     SEGMENT_HEADER_BYTES,
+    BatchCodec,
     LogSegment,
     add_final_hole,
     find_batch,
@@ -28,7 +29,6 @@ from liftbridge._log import (
     skip_damage,
     truncation_boundary,
 )
-from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.encryption_keys import DamagedKeyError, key_of
 from liftbridge.log.files import (
     FILE_MODE,
@@ -40,10 +40,8 @@ from liftbridge.log.files import (
 )
 from liftbridge.log.header import KEY_SLOTS, SegmentHeader
 from liftbridge.log.index import SegmentSummary, load_index
+from liftbridge.log.layout import ENCRYPTED
 from liftbridge.util.durable_files import write_all
-
-if TYPE_CHECKING:
-    from liftbridge._log import BodyCodec
 
 BATCH_HEADER_BYTES = 80
 DEFAULT_OPEN_SEGMENTS = 512
@@ -58,14 +56,11 @@ LOST = b"the batches that were here are lost\n"
 class CodecFactory(Protocol):
     """A source of codecs for the batch bodies of segments. A codec of None leaves bodies unchanged."""
 
-    def fresh(self) -> tuple[BodyCodec | None, bytes]:
+    def fresh(self) -> tuple[BatchCodec | None, bytes]:
         """Return the codec of a new segment, and the key slots for its header block."""
 
-    def of(self, block: bytes, path: Path) -> BodyCodec | None:
+    def of(self, block: bytes, path: Path) -> BatchCodec | None:
         """Return the codec of an existing segment with this header block. Raises LogError without its key."""
-
-    def plain(self) -> BodyCodec | None:
-        """Return the codec of batches that are not encrypted."""
 
 
 class PassThroughCodecFactory:
@@ -75,9 +70,6 @@ class PassThroughCodecFactory:
         return None, b""
 
     def of(self, block: bytes, path: Path) -> None:
-        return None
-
-    def plain(self) -> None:
         return None
 
 

@@ -17,12 +17,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment, first_offset_since
+from liftbridge._log import SEGMENT_HEADER_BYTES, BatchCodec, LogSegment, first_offset_since
 from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.client._subscribe.subscription import logger
 from liftbridge.client._tables.query import EARLIEST
 from liftbridge.client._tables.table import TableError
-from liftbridge.log.batch_codec import BatchCodec
 from liftbridge.log.encryption_keys import MasterKeyError, MasterKeyring, MissingKeyError, key_of
 from liftbridge.log.errors import LogError
 from liftbridge.log.files import INDEX_SUFFIX, READ_CHUNK_BYTES

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from metadata_cases import create
 
+from liftbridge._log import COMPRESSIONS
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import (
@@ -21,7 +22,6 @@ from liftbridge.core.metadata.validation import (
     check_publish_subject,
     resolve_replication_factor,
 )
-from liftbridge.log.batch_codec import COMPRESSIONS
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from liftbridge._log import BatchCodec
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.logs import LOG_DIRECTORIES
 from liftbridge.broker.datadir.identity import LOCK_FILE
@@ -25,7 +26,6 @@ from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.offset_ranges import joined
 from liftbridge.log.accept_loss import RepairedSegment, repair
-from liftbridge.log.batch_codec import BatchCodec
 from liftbridge.log.encryption_keys import MasterKeyring, key_of, unwrap
 from liftbridge.log.errors import LogError
 from liftbridge.log.header import KEY_SLOTS

@@ -144,8 +144,6 @@ cdef class LogAppender:
             self.used = True
             # If this replica was the leader before, it may have recorded ids of messages that it never appended.
             forget_unappended(known, active.next_offset)
-            if self._opener is None:
-                self._opener = self._state.codecs.plain()
             while at < received.number:
                 if active.count and state.is_full(received.infos[at].length, received.infos[at].base_timestamp):
                     active = self._roll_full(time.time_ns())  # local time, not the leader's timestamp
@@ -155,13 +153,13 @@ cdef class LogAppender:
                         active.append_gap(received.infos[at].base_offset)
                         known.record_removed(active.next_offset, time.time_ns())
                     stop = end_of_write(state, received, at)
-                    append_whole_batches(active, received, at, stop, self._opener)
+                    append_whole_batches(active, received, at, stop)
                 except OSError as error:
                     self._check_failed_write(active, error)
                     raise
                 finally:
                     self._written_bytes += active.end - before
-                received.learn(known, state.keys, at, stop, self._opener)
+                received.learn(known, state.keys, at, stop)
                 at = stop
 
     def begin_sync(self):

@@ -141,7 +141,7 @@ cdef class CompactedSegmentWriter:
 
     cdef int fd
     cdef object path
-    cdef object codec
+    cdef BatchCodec codec
     cdef bint encoding
     cdef uint8_t* buf       # batches that were not written yet
     cdef size_t length
@@ -150,7 +150,7 @@ cdef class CompactedSegmentWriter:
     cdef int64_t last_timestamp
     cdef readonly uint64_t count  # the number of records
 
-    def __cinit__(self, int fd, path, codec=None, int64_t last_timestamp=0):
+    def __cinit__(self, int fd, path, BatchCodec codec=None, int64_t last_timestamp=0):
         self.last_timestamp = last_timestamp
         self.fd = fd
         self.path = path
@@ -195,7 +195,7 @@ cdef class CompactedSegmentWriter:
         return 0
 
     cdef int _encode(self, batch_info* info) except -1:
-        cdef bytes body = encode_body(self.codec, self.buf + self.length + BATCH_HEADER, info)
+        cdef bytes body = self.codec.encode_records(self.buf + self.length + BATCH_HEADER, info)
         self._make_room(BATCH_HEADER + <size_t>len(body))
         memcpy(self.buf + self.length + BATCH_HEADER, PyBytes_AS_STRING(body), len(body))
         info.length = <uint32_t>(BATCH_HEADER + len(body))

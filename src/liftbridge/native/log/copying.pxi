@@ -86,25 +86,23 @@ cdef bytes decoded_batch(LogSegment segment, window* w, uint64_t position, batch
     return plain
 
 
-cdef int append_whole_batches(
-    LogSegment segment, ReceivedBatches received, size_t first, size_t stop, opener,
-) except -1:
+cdef int append_whole_batches(LogSegment segment, ReceivedBatches received, size_t first, size_t stop) except -1:
     """Append the received batches with the indexes `first` to `stop - 1`, which must have no gaps between them.
 
     The records stay unchanged, but each header is rewritten with this log's synced offset and the checksum of the
-    previous batch. `opener` is the codec for compressed bodies. Raises the errors of `LogSegment.append`. All batches
-    are written at once, so a failure stores none of them. Only an encrypted segment writes them one by one.
+    previous batch. Raises the errors of `LogSegment.append`. All batches are written at once, so a failure stores
+    none of them. Only an encrypted segment writes them one by one.
     """
     assert first < stop <= received.number, (first, stop, received.number)
     if segment.encrypted:
         for at in range(first, stop):
-            append_reencoded(segment, received, at, opener)
+            append_reencoded(segment, received, at)
     else:
         append_unchanged(segment, received, first, stop)
     return 0
 
 
-cdef int append_reencoded(LogSegment segment, ReceivedBatches received, size_t at, opener) except -1:
+cdef int append_reencoded(LogSegment segment, ReceivedBatches received, size_t at) except -1:
     cdef batch_info info = received.infos[at]
     cdef const uint8_t* batch = received.at(at)
     cdef uint8_t control[80]
@@ -116,7 +114,7 @@ cdef int append_reencoded(LogSegment segment, ReceivedBatches received, size_t a
     if not info.attributes & BATCH_CODEC:
         segment._write_encoded(batch + BATCH_HEADER, &info)
         return 0
-    opened = decode_body(opener, batch, &info)
+    opened = UNENCRYPTED.decode_batch(batch, &info)
     info.attributes &= ~BATCH_CODEC
     segment._write_encoded(<const uint8_t*> PyBytes_AS_STRING(opened), &info)
     return 0

@@ -89,12 +89,11 @@ cdef class ReceivedBatches:
         assert number < self.number
         return self.infos[number].base_offset
 
-    def stored(self, size_t number, codec, opener, int64_t earliest, int64_t latest):
+    def stored(self, size_t number, BatchCodec codec, int64_t earliest, int64_t latest):
         """Return batch `number`, re-encoded for a repaired segment.
 
         Arguments:
             codec: the codec of the segment. It encrypts the batch if the segment is encrypted.
-            opener: the codec for compressed bodies.
             earliest, latest: the header timestamps (ns) of the previous and the next batch. This batch's header
                 timestamps are clamped to that range.
 
@@ -110,20 +109,17 @@ cdef class ReceivedBatches:
         body = PyBytes_FromStringAndSize(<char*> received + BATCH_HEADER, info.length - BATCH_HEADER)
         if codec is not None and codec.encrypted and not info.attributes & BATCH_CONTROL:
             if info.attributes & BATCH_CODEC:
-                body = decode_body(opener, received, &info)
+                body = UNENCRYPTED.decode_batch(received, &info)
                 info.attributes &= ~BATCH_CODEC
-            body = encode_body(codec, <const uint8_t*> PyBytes_AS_STRING(body), &info)
+            body = codec.encode_records(<const uint8_t*> PyBytes_AS_STRING(body), &info)
         info.length = <uint32_t>(BATCH_HEADER + len(body))
         batch = PyBytes_FromStringAndSize(NULL, info.length)
         memcpy(PyBytes_AS_STRING(batch) + BATCH_HEADER, PyBytes_AS_STRING(body), len(body))
         batch_finish(<uint8_t*> PyBytes_AS_STRING(batch), &info)
         return batch
 
-    def learn(self, DeduplicationState known not None, KeyTable keys, size_t first, size_t stop, opener):
-        """Load the batches `first` to `stop - 1` into the deduplication state, and into `keys` unless that is None.
-
-        `opener` is the codec for compressed bodies.
-        """
+    def learn(self, DeduplicationState known not None, KeyTable keys, size_t first, size_t stop):
+        """Load the batches `first` to `stop - 1` into the deduplication state, and into `keys`, if given."""
         cdef batch_info* info
         cdef bytes opened
         cdef const uint8_t* records
@@ -136,17 +132,17 @@ cdef class ReceivedBatches:
                 continue
             records = self.at(at) + BATCH_HEADER
             if info.attributes & BATCH_CODEC:
-                opened = decode_body(opener, self.at(at), info)
+                opened = UNENCRYPTED.decode_batch(self.at(at), info)
                 records = <const uint8_t*> PyBytes_AS_STRING(opened)
             if keys is not None:
                 keys_step(<key_table*> keys.table, records, info, KEYS_NOTE)
             if info.attributes & kinds:
                 load_deduplication(known, records, info, kinds)
 
-    def fingerprints(self, size_t first, opener):
+    def fingerprints(self, size_t first):
         """Return the offsets and hashes of the no-ack messages in the batches from number `first` on.
 
-        Returns None if a record is invalid. `opener` is the codec for compressed bodies.
+        Returns None if a record is invalid.
         """
         cdef bytes opened
         cdef const uint8_t* records
@@ -162,7 +158,7 @@ cdef class ReceivedBatches:
             for at in range(first, self.number):
                 records = self.at(at) + BATCH_HEADER
                 if self.infos[at].attributes & BATCH_CODEC:
-                    opened = decode_body(opener, self.at(at), &self.infos[at])
+                    opened = UNENCRYPTED.decode_batch(self.at(at), &self.infos[at])
                     records = <const uint8_t*> PyBytes_AS_STRING(opened)
                 with nogil:
                     end = batch_fingerprints(records, &self.infos[at], end)

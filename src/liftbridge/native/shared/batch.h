@@ -28,7 +28,7 @@
  * back if the clock of a leader is set back. Until the clock catches up, the timestamps of the header are larger than
  * those of the records.
  *
- * The body has the records, first compressed and then encrypted, if the attributes say so (log/batch_codec.py). The
+ * The body has the records, first compressed and then encrypted, if the attributes say so (log/codec.pxi). The
  * checksum is that of the stored body, so a file can be checked without a key.
  *
  * A control batch has no records and no body. With a last offset delta of 0, it has no offset, and marks the start of

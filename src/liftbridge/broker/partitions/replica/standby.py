@@ -79,12 +79,12 @@ class Standby:
 
         Returns False if records are missing from the batches, because those may belong to held messages.
         """
-        log = self._replica.log
         numbers = range(received.number - count, received.number)
-        has_gaps = any(received[each][1] - received[each][0] > received.records(each) for each in numbers)
-        if has_gaps or (fingerprints := log.writer.fingerprints(received, count)) is None:
+        offsets = received[numbers[-1]][1] - received[numbers[0]][0]
+        has_gaps = offsets > sum(map(received.records, numbers))
+        if has_gaps or (fingerprints := received.fingerprints(numbers[0])) is None:
             return False
-        self.buffer.add_records(fingerprints, log.next_offset)
+        self.buffer.add_records(fingerprints, self._replica.log.next_offset)
         return True
 
     @property
@@ -155,7 +155,7 @@ def ends_with_no_ack(replica: ReplicaLog) -> bool:
         return False
     try:
         first = max(log.start_offset, log.next_offset - EXAMINED_MESSAGES)
-        payload, batches = log.reader.read_batches(first, 0, nowait=True)
-        return bool(log.writer.fingerprints(ReceivedBatches(payload, 0), len(batches)))
+        payload, _ = log.reader.read_batches(first, 0, nowait=True)
+        return bool(ReceivedBatches(payload, 0).fingerprints(0))
     except (OSError, LogError, ValueError):  # the next such message activates the standby
         return False
