@@ -22,7 +22,7 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 TARGET = ROOT / "src" / "liftbridge"
 GENERATED = ("proto/*_pb2.py", "proto/*_pb2.pyi", "proto/*_grpc.py", "native/shared/fields.*")
 NATIVE_MESSAGES = re.compile(
-    r"Ack|AppendRequest|Batch\w+|Event|Message|Publish(AsyncError|(Batch)?Re\w+)|RecordBatch"
+    r"Ack|AppendRequest|Batch\w+|ConsumeRe\w+|Event|Message|Publish(AsyncError|(Batch)?Re\w+)|Record(Batch)?"
 )
 DEFAULT_POOL = "_descriptor_pool.Default()"
 OWN_POOL = "_pool.POOL"

@@ -137,7 +137,10 @@ class Features:
 
     async def watch(self):
         self.cluster.tasks.start_soon(self.keep_publishing)
-        async with self.client.subscribe(self.stream, start="earliest", keys=[b"key"]) as messages:
+        async with (
+            self.client.subscribe(self.stream, keys=[b"only reports"]),
+            self.client.subscribe(self.stream, start="earliest", keys=[b"key"]) as messages,
+        ):
             assert [(await anext(messages)).offset for _ in range(6)] == list(range(6))
 
     async def keep_publishing(self):
@@ -192,7 +195,7 @@ TRACKER = "replication.followers.PartitionFollowerTracker"
 BUGS = {
     "queue-on-commit": Bug("queue", "queues.running.RunningQueue._on_commit", Features.work),
     "queue": Bug("queue", "queues.running.RunningQueue._tick", Features.work),
-    "watch": Bug("watch", "partitions.reading.watchers._PartitionWatchers._dispatch", Features.watch),
+    "watch": Bug("watch", "partitions.reading.live.PartitionReaders._send_reports", Features.watch),
     "mirror": Bug("mirror", "mirrors.copier.MirrorMessageCopier.__init__", Features.mirror),
     "group": Bug("group", "groups.expiry.MemberExpiry._remove", Features.lose_member),
     "cursors": Bug("call", "internal_streams.cursors.CursorStore._find", Features.set_cursor),

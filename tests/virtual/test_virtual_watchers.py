@@ -10,7 +10,7 @@ from virtual_cluster.servers import choose_leader, form_quiet
 from virtual_cluster.steps import STREAM, until, within
 
 import liftbridge.client as lc
-from liftbridge.broker.partitions.reading.watchers import MAX_REPORTS
+from liftbridge.broker.partitions.reading.live import MAX_REPORTS
 
 
 async def publish(client, keys, size=1):

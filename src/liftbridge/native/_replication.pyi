@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, Protocol, TypeAlias
 
+from liftbridge._log import FilterIndex, RecordFilter
+
 NEVER: Final[float]
-MAX_CALLBACKS_PER_COMMIT: Final[int]
+REPORT_OFFSETS: Final[int]
 
 @dataclass
 class FetchPosition:
@@ -244,13 +246,87 @@ class BatchReceiver:
 
 def may_be_read(partition: object, replica: bool) -> bool: ...
 
+class ScanProgress:
+    only: RecordFilter
+    reports: bool
+    slow: bool
+    _skipped: int
+    _offset: int
+    _timestamp: int
+    def record_read(self, offset: int, next_offset: int, size: int, sent: object) -> None: ...
+
+class LiveReader:
+    number: Final[int]
+    def __init__(
+        self,
+        readers: LiveReaderSet,
+        outlet: object,
+        framing: bytes | int,
+        scan: ScanProgress | None,
+        *,
+        replica: bool,
+    ) -> None: ...
+    @property
+    def offset(self) -> int: ...
+    def catch_up(self) -> None: ...
+
+class LiveReaderSet:
+    others: Final[dict[LiveReader, Any]]
+    watchers: Final[dict[LiveReader, Any]]
+    index: FilterIndex | None
+    wants_reports: bool
+    def __init__(self, partition: object) -> None: ...
+    def add_sleeping(
+        self, reader: LiveReader, task: object, offset: int, end: int, is_watcher: bool
+    ) -> None: ...
+    def wake_all(self) -> None: ...
+
 class CommitCallbacks:
+    readers: LiveReaderSet | None
     def committed(self) -> None: ...
 
-class TailSender:
-    offset: int
-    _framing: Final[bytes | int]
+class BatchCutter:
+    position: int
+    count: int
+    first_offset: int
+    last_offset: int
+    def take(self, frames: bytes | memoryview, max_records: int, max_bytes: int) -> bytes: ...
+
+class UncommittedResponse:
+    id: Final[int]
+    records: Final[int]
+    sent_at: Final[float]
+    fields: Final[bytes]
+    progress: Final[dict[object, int]]
+    start: int | None
+    committed: object
+
+class ResponseLedger:
+    records: Final[int]
+    is_draining: bool
+    _last_id: Final[int]
+    _committed_at: Final[float]
+    _uncommitted: Final[deque[UncommittedResponse]]
     def __init__(
-        self, partition: object, outlet: object, framing: bytes | int, scan: object, *, replica: bool
+        self,
+        outlet: object,
+        member: object,
+        window: object,
+        now: Callable[[], float],
+        advanced: object,
+        room: object,
     ) -> None: ...
-    def serve(self) -> bool: ...
+    def has_room(self) -> bool: ...
+    def send(self, fields: bytes, batch: bytes, records: int) -> UncommittedResponse: ...
+    def advance(self, position: object, offset: int) -> None: ...
+    def take_commits(self, messages: bytes) -> int: ...
+    def _apply(self, commits: list[int]) -> None: ...
+
+class RecordSender:
+    _last: int
+    def __init__(self, responses: ResponseLedger, owned: object, fields: bytes, max_bytes: int) -> None: ...
+    @property
+    def room(self) -> int: ...
+    def _may_send(self) -> bool: ...
+    def send_at_once(self, data: bytes) -> bool: ...
+    def _send_records(self, batch: bytes, cutter: BatchCutter) -> None: ...

@@ -16,13 +16,15 @@ import uuid
 from collections import OrderedDict, deque
 from dataclasses import dataclass
 from enum import Enum
+from operator import attrgetter
 
 import outcome
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.math cimport INFINITY
-from libc.stdint cimport INT64_MAX, UINT32_MAX, int64_t, uint8_t, uint64_t
+from libc.stdint cimport INT64_MAX, UINT32_MAX, int64_t, uint8_t, uint32_t, uint64_t
+from libc.string cimport memcpy
 
 from liftbridge._log import LogError, ReceivedBatches
 
@@ -40,3 +42,4 @@ include "replication/link.pxi"
 include "replication/sending.pxi"
 include "replication/fetching.pxi"
 include "replication/delivery.pxi"
+include "replication/consume.pxi"

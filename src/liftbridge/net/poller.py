@@ -13,7 +13,7 @@ Invariants:
   it is closed.
 * Read callbacks run one at a time and never block. An exception from a callback is raised by the `read_ready`
   call that registered it.
-* The poller returns to Trio's run loop whenever another task is ready to run, and after 5 ms at most.
+* The poller returns to Trio's run loop whenever another task is ready to run, and after 25 ms at most.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def allow_spinning() -> None:
 
 
 def recheck_deadlines() -> None:
-    """Make the poller respect a deadline that a read callback has set, if it must be met within 5 ms."""
+    """Make the poller respect a deadline that a read callback has set, if it must be met within 25 ms."""
     if (poller := current_poller()) is not None:
         poller.must_ask_trio = True
 

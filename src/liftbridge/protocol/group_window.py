@@ -76,21 +76,25 @@ class WorkWindow:
         self._mode = _Mode.STALLED
         self.max_records = self.max_batches = _MAX_RECORDS
 
-    def on_commit(self, records: int, batches: int, seconds: float, *, has_more: bool = True) -> None:
+    def on_commit(
+        self, records: int, batches: int, seconds: float, *, has_more: bool = True, commits: int = 1
+    ) -> None:
         """Adapt to a handler that has needed `seconds` for `records`, which came in `batches`.
 
-        `has_more` is false if it has no other batch.
+        `has_more` is false if it has no other batch. Several `commits` that arrive together count as one
+        measurement.
         """
         if self._mode is _Mode.FIXED or not records:
             return
         seconds = max(seconds, _MIN_SECONDS)
-        if batches > 1 and self._mode is _Mode.STALLED:
+        if batches > commits and self._mode is _Mode.STALLED:
             self._fix(_MAX_RECORDS)
-        elif batches > 1 or self._mode is _Mode.COLLECTING:
+        elif batches > commits or self._mode is _Mode.COLLECTING:
             self._mode = _Mode.COLLECTING
             self._adapt_to_collector(records, seconds)
         else:
-            self._adapt_to_batch(records, seconds)
+            self._adapt_to_batches(records, seconds, commits)
+            has_more = has_more or commits > 1
             self._mode = _Mode.SEQUENTIAL if has_more or self._mode is _Mode.SEQUENTIAL else _Mode.UNKNOWN
             if self._mode is _Mode.UNKNOWN:
                 self.max_batches = max(self.max_batches, 2)
@@ -101,17 +105,19 @@ class WorkWindow:
         self.max_batches = _MAX_BATCHES
         self.batch_records = max(1, self.max_records // _FULL_BATCHES)
 
-    def _adapt_to_batch(self, size: int, seconds: float) -> None:
+    def _adapt_to_batches(self, records: int, seconds: float, batches: int) -> None:
+        size = records // batches
+        seconds /= batches
         self._estimate_costs(size, seconds)
         rate = size / seconds
         wanted = max(rate * _BATCH_SECONDS, min(self._amortizing_size, max(self.batch_records, 2 * size)))
         if wanted < 2 and size == 1 and self._count_down_to_probe():
             wanted = 2
-        limit = min(rate * self._timeout / 2, self.batch_records + size, MAX_BATCH_RECORDS)
+        limit = min(rate * self._timeout / 2, self.batch_records + records, MAX_BATCH_RECORDS)
         self.batch_records = max(1, int(min(wanted, limit)))
-        self.max_records = min(_FULL_BATCHES * self.batch_records, self.max_records + size)
+        self.max_records = min(_FULL_BATCHES * self.batch_records, self.max_records + records)
         fitting = int(min(_WINDOW_SECONDS, self._timeout / 2) / seconds)
-        self.max_batches = max(1, min(fitting, self.max_batches + 1, _MAX_BATCHES))
+        self.max_batches = max(1, min(fitting, self.max_batches + batches, _MAX_BATCHES))
 
     def _estimate_costs(self, size: int, seconds: float) -> None:
         if size >= 2:

@@ -1,10 +1,9 @@
-"""Commit waiters: a commit serves a few readers directly and wakes the others."""
+"""Commit waiters: a commit runs their callbacks, and wakes those that have more to do."""
 
 import trio
 import trio.testing
 
 from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
-from liftbridge.native._replication import MAX_CALLBACKS_PER_COMMIT
 
 
 class Reader:
@@ -50,18 +49,6 @@ async def test_reader_with_a_scheduled_task_is_not_served(nursery):
     assert reader.served == 1, "two senders would break the order of its messages"
     await trio.testing.wait_all_tasks_blocked()
     assert reader.woken == 1
-
-
-async def test_commit_serves_a_few_readers_and_wakes_the_rest(nursery):
-    readers = CommitWaiters()
-    several = [Reader(readers) for _ in range(MAX_CALLBACKS_PER_COMMIT + 3)]
-    for reader in several:
-        nursery.start_soon(reader.run)
-    await trio.testing.wait_all_tasks_blocked()
-    readers.committed()
-    await trio.testing.wait_all_tasks_blocked()
-    assert sum(reader.served for reader in several) == MAX_CALLBACKS_PER_COMMIT
-    assert sorted(reader.served + reader.woken for reader in several) == [1] * len(several)
 
 
 async def test_other_changes_wake_each_reader_once(nursery):

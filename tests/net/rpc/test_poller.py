@@ -244,24 +244,6 @@ async def test_work_of_trio_that_the_poller_does_not_expect_runs_after_its_slice
         busy.cancel_scope.cancel()
 
 
-async def test_postponed_call_runs_once_when_the_poller_returns_to_trio(pair):
-    ours, theirs = pair
-    read_cycle, calls = ReadCycle(), []
-    theirs.send(b"x")
-
-    def postponed():
-        calls.append("postponed")
-
-    def on_readable():
-        calls.append("read")
-        read_cycle.postpone(postponed)
-        read_cycle.postpone(postponed)
-        return False
-
-    await read_ready(ours.fileno(), on_readable, read_cycle)
-    assert calls == ["read", "postponed"]
-
-
 async def test_a_socket_of_trio_is_served_beside_a_busy_one(pair):
     ours, theirs = pair
     calls = []

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 
 import trio
@@ -51,7 +52,6 @@ from liftbridge.broker.partitions.reading.subscriptions import (
     deliver,
     refuse_paused,
 )
-from liftbridge.broker.partitions.reading.watchers import WatcherRegistry
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
@@ -67,6 +67,7 @@ from liftbridge.net.rpc import (
     CallContext,
     EncodedGrpcMessages,
     InlineUnaryCall,
+    NonblockingResponseSender,
     RpcRequest,
     inline,
     rpc_error,
@@ -119,7 +120,6 @@ class ApiServicer(PublishServicer):
         self.forwarder = forwarder
         self.guard: Guard | None = None  # authorizes the calls that are served inline
         self._frame_cache = EncodedMessageCache(config.streams.read_cache_max_bytes)
-        self._watchers = WatcherRegistry(tasks)
 
     # -- streams ---------------------------------------------------------------------------------------
 
@@ -293,18 +293,26 @@ class ApiServicer(PublishServicer):
                     raise unavailable_error(partition)
                 async for frames in refuse_paused(partition):
                     await request.send(frames)
-            self._check_reader(partition, input_message)
+            self._check_reader(partition, input_message, is_consume=reader is not None)
+            epoch = partition.metadata.leader_epoch
             report_gaps = reader is not None or metadata_value(request.context, GAPS_HEADER) is not None
             subscription = await _resolve_range(partition, input_message, report_gaps=report_gaps)
+            if reader is not None and input_message.readISRReplica:
+                subscription = replace(subscription, followed_epoch=epoch)
             with self._subscriptions.listed(
                 partition, subscription, input_message, context or request.context
             ):
                 if reader is None:
                     await self._send_range(partition, subscription, input_message, request)
                     return
-                batches = self._responses(partition, subscription, input_message, request, is_direct=False)
+                batches = self._responses(partition, subscription, input_message, request, reader.outlet)
                 async with aclosing(batches):
-                    await reader(response_headers(partition, input_message, subscription), batches)
+                    await reader.read(response_headers(partition, input_message, subscription), batches)
+
+    def follower(self, stream: str, partition_id: int) -> PartitionReplica | None:
+        """Return this server's replica of a partition, unless it is the leader."""
+        partition = self._streams.partition(stream, partition_id)
+        return None if partition is None or partition.is_named_leader else partition
 
     async def _wait_until_current(
         self, partition: PartitionReplica, input_message: api_pb2.SubscribeRequest
@@ -322,12 +330,14 @@ class ApiServicer(PublishServicer):
             await self._streams.wait_received()
         await confirm_leader(partition, established=input_message.reverse)
 
-    def _check_reader(self, partition: PartitionReplica, input_message: api_pb2.SubscribeRequest) -> None:
+    def _check_reader(
+        self, partition: PartitionReplica, input_message: api_pb2.SubscribeRequest, *, is_consume: bool
+    ) -> None:
         """Raise RpcFailedError unless this replica may serve this subscriber."""
         if not (partition.readable if input_message.readISRReplica else partition.serves_as_leader):
             raise unavailable_error(partition)
         if input_message.consumer.groupId:
-            if partition.state is not ReplicaState.LEADING:
+            if partition.state is not ReplicaState.LEADING and not is_consume:
                 raise rpc_error(
                     Reason.INVALID_ARGUMENT,
                     "a consumer of a group reads from the leader, and cannot use readISRReplica",
@@ -366,20 +376,20 @@ class ApiServicer(PublishServicer):
         subscription: SubscriptionRange,
         input_message: api_pb2.SubscribeRequest,
         request: RpcRequest,
-        *,
-        is_direct: bool = True,
+        outlet: NonblockingResponseSender | None = None,
     ) -> AsyncGenerator[EncodedGrpcMessages, None]:
         """Return the responses for a range, subject to the client's quota and its consumer group.
 
-        With `is_direct`, they go to the client unchanged, so commits may send them inline.
+        Commits send new messages to the client directly, or as batches to `outlet`.
         """
         throttle = self._quotas.reader(request)
         framing: Framing = partition.prefix
-        if request.context.method == SUBSCRIBE_BATCHES or not is_direct:
+        if request.context.method == SUBSCRIBE_BATCHES or outlet is not None:
             limit = max_batch_bytes(input_message.maxBatchBytes)
             framing = limit if throttle is None else min(limit, throttle.slice_bytes)
-        outlet = (throttle or request.outlet) if is_direct else _NoInlineSends()
-        delivery = Delivery(framing, outlet, self._frame_cache, self._watchers)
+        if throttle is not None:
+            throttle.outlet = outlet or request.outlet
+        delivery = Delivery(framing, throttle or outlet or request.outlet, self._frame_cache, self._tasks)
         is_per_key = input_message.startPosition == api_pb2.LATEST_PER_KEY
         values = current_values(partition, input_message, subscription, delivery) if is_per_key else None
         responses = deliver(partition, subscription, delivery, values)
@@ -566,15 +576,6 @@ class ApiServicer(PublishServicer):
             input_message.epoch,
         )
         return api_pb2.ReportConsumerGroupCoordinatorResponse()
-
-
-class _NoInlineSends:
-    """The outlet of a subscription whose task has to see every message."""
-
-    room = 0
-
-    def send_at_once(self, data: bytes) -> bool:
-        return False
 
 
 async def _resolve_range(

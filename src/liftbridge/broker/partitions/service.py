@@ -239,9 +239,10 @@ class PartitionService(BaseServerService):
             await trio.sleep_until(next_check(POLL_INTERVAL))
             problem = self._fitness.cut_off
             unlinked = {each.id for each in self._cluster.unlinked() if each.alive}
-            if problem is None and not unlinked and not has_marked:
+            is_unfit = problem is not None or bool(self._fitness.verdict.impairment)
+            if not (is_unfit or unlinked or has_marked):
                 continue
-            has_marked = problem is not None or bool(unlinked)
+            has_marked = is_unfit or bool(unlinked)
             now = trio.current_time()
             async for partition in in_slices(self.streams):
                 with contained("cut_off", partition):
@@ -253,8 +254,10 @@ class PartitionService(BaseServerService):
                         leader in unlinked and partition.stalled_for(now) >= timeouts.cut_off + timeouts.lease
                     ):
                         reason = f"is led by {leader}, to which this server has no connection"
-                    if reason != partition.cut_off:
+                    may_be_stale = is_unfit or leader in unlinked
+                    if (reason, may_be_stale) != (partition.cut_off, partition.may_be_stale):
                         partition.cut_off = reason
+                        partition.may_be_stale = may_be_stale
                         partition.waiters.wake()
 
     def finish_startup(self) -> None:

@@ -16,7 +16,7 @@ import trio
 
 from liftbridge.broker.quotas.buckets import TokenBucketQuota, max_wait
 from liftbridge.native._wire import whole_messages
-from liftbridge.net.rpc import EncodedGrpcMessages, RpcRequest, rpc_error
+from liftbridge.net.rpc import EncodedGrpcMessages, NonblockingResponseSender, RpcRequest, rpc_error
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.names import DELAYS_HEADER
 from liftbridge.protocol.reasons import Reason
@@ -31,20 +31,20 @@ _MAX_SILENT_WAIT = 0.5
 class ReadThrottle:
     """Applies the client's read quota to one call.
 
-    It wraps the call's `NonblockingResponseSender` to limit inline sends, and delays the batches that the
-    call's task sends.
+    It wraps `outlet` to limit inline sends, and delays the batches that the call's task sends.
     """
 
     def __init__(self, quota: TokenBucketQuota, client: str, request: RpcRequest) -> None:
         self._quota = quota
         self._client = client
         self._context = request.context
-        self._outlet = request.outlet
+        self._call = request.outlet
+        self.outlet: NonblockingResponseSender = request.outlet
 
     @property
     def room(self) -> int:
         """The number of bytes that `send_at_once` accepts now; 0 or less for none."""
-        return int(min(self._outlet.room, self._quota.available(self._client)))
+        return int(min(self.outlet.room, self._quota.available(self._client)))
 
     @property
     def slice_bytes(self) -> int:
@@ -58,7 +58,7 @@ class ReadThrottle:
 
     def send_at_once(self, data: bytes) -> bool:
         """Send complete length-prefixed messages if there is room for all. Otherwise return False."""
-        if len(data) > self._quota.available(self._client) or not self._outlet.send_at_once(data):
+        if len(data) > self._quota.available(self._client) or not self.outlet.send_at_once(data):
             return False
         self._quota.charge(self._client, len(data))
         return True
@@ -77,7 +77,7 @@ class ReadThrottle:
         timeout = max_wait(self._context.deadline)
         if any(name == DELAYS_HEADER for name, _ in self._context.metadata):
             timeout = min(timeout, _MAX_SILENT_WAIT)
-        with self._outlet.hold(message) as response:
+        with self._call.hold(message) as response:
             with trio.move_on_after(timeout) as waiting:
                 await self.wait(response.size)
             if waiting.cancelled_caught:
@@ -100,7 +100,7 @@ class ReadThrottle:
                 if size <= self._quota.slice and self._quota.take_at_once(self._client, size):
                     yield messages
                     continue
-                with self._outlet.hold(messages) as response:
+                with self._call.hold(messages) as response:
                     start = 0
                     while start < size:
                         end = start + self._slice_size((await response.load())[start:])

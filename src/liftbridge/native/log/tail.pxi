@@ -55,10 +55,11 @@ cdef class ActiveSegmentReader:
     def read_frames(self, offset, limit, framing, max_bytes=READ_BYTES, nowait=False, only=None):
         cdef LogSegment active = self.active_with(offset)
         state = <object> self._state
-        if active is not None and only is None and not (active.attributes & BATCH_EXPIRY or state.erased):
+        is_plain = active is not None and not active.attributes & BATCH_EXPIRY
+        if is_plain and not (state.erased and offset <= state.erased[len(state.erased) - 1]):
             try:
-                read = active.read_frames(offset, limit, framing, max_bytes, nowait, 0, None, None, state.erased_keys)
-                if read[0]:
+                read = active.read_frames(offset, limit, framing, max_bytes, nowait, 0, only, None, state.erased_keys)
+                if read[0] or (only is not None and read[1] > offset):
                     return read
             except CorruptBatchError:
                 pass  # the subclass locates the damage

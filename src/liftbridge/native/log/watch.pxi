@@ -1,4 +1,4 @@
-# Finds the keys and subjects that subscribers wait for in the result of a read (broker/partitions/reading/watchers.py).
+# Finds the keys and subjects that subscribers wait for in the result of a read (native/replication/delivery.pxi).
 #
 # Each key and subject of a filter becomes a hash, called a term. Patterns form a tree with a term for each prefix of
 # tokens, so the cost of a record does not depend on their number. A bitmap rules out most terms that nobody waits for

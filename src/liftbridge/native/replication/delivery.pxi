@@ -1,14 +1,24 @@
-# Sends newly committed messages to the subscribers that wait for them, without waking their tasks.
+# Hands each commit to the readers that wait at the end of its partition, without waking their tasks.
 #
-# The subclasses `CommitWaiters` (broker/partitions/replica/commit_waiters.py) and `_LiveMessageSender`
-# (broker/partitions/reading/subscriptions.py) document the attributes and the invariants.
+# A reader is a position, a filter, a framing and an outlet, whose room is its credit. Readers with the same position
+# and framing get the same bytes from one read. Those that filter by key or subject are called watchers. They share one
+# position while they sleep, and an index of their filters finds the few that a commit concerns.
+#
+# Invariants:
+# - A reader is served only while its task sleeps, so the two never send at the same time.
+# - Whatever is not an ordinary commit wakes the task: a gap, damage, data that is not in memory, a full outlet, the end
+#   of the range, or a change of the partition. The task checks whether the partition may be read before it sleeps.
+# - A sleeping watcher's filter matches no message between its own offset and the shared position.
 
-MAX_CALLBACKS_PER_COMMIT = 16
+REPORT_OFFSETS = 65_536
+"""How many offsets a filter may skip before its reader is told of them."""
 
 cdef enum:
-    # The maximum number of bytes that a commit sends to each of several subscribers. Larger amounts are left to their
-    # tasks, so that commits stay short.
-    MAX_SERVED_BYTES = 65536
+    INDEX_FRAMING = 1 << 30  # never splits a read into several messages
+    MAX_FILTERED_BYTES = 65536
+    # Each filter reads a commit for itself, which blocks the event loop. After this many offsets in all, the remaining
+    # ones are left to their tasks, which take turns.
+    MAX_FILTERED_OFFSETS = 16384
 
 
 cpdef bint may_be_read(partition, bint replica) except -1:
@@ -16,71 +26,185 @@ cpdef bint may_be_read(partition, bint replica) except -1:
     return not partition.cut_off and (partition.readable if replica else partition.serves_as_leader)
 
 
+cdef class ScanProgress:
+    """How far a filter has read. The base of `FilteredScan` (broker/partitions/reading/scans.py)."""
+
+    cdef public object only
+    cdef public bint reports, slow
+    cdef public int64_t _skipped, _offset, _timestamp
+
+    cpdef record_read(self, int64_t offset, int64_t next_offset, Py_ssize_t size, sent):
+        """Count a read from `offset` to `next_offset`, in either direction, that has returned `size` bytes."""
+        if size:
+            sent.add(self.only.passed, size, time.monotonic())
+        if self.reports and next_offset != offset:
+            self._skipped += abs(next_offset - offset) - <int64_t> self.only.passed
+            self._offset = next_offset - 1 if next_offset > offset else next_offset + 1
+            self._timestamp = self.only.timestamp
+
+
+cdef class LiveReaderSet
+
+
+cdef class LiveReader:
+    """A subscription at the end of its log. The base of `SubscriptionReader` (broker/partitions/reading/live.py)."""
+
+    cdef readonly LiveReaderSet readers
+    cdef readonly object outlet
+    cdef readonly ScanProgress scan
+    cdef readonly int64_t number  # watchers are served in this order
+    cdef object framing
+    cdef bint may_follow
+    cdef int64_t next_offset, end
+
+    def __init__(self, LiveReaderSet readers not None, outlet, framing, ScanProgress scan, *, bint replica):
+        self.readers = readers
+        self.outlet = outlet
+        self.framing = framing
+        self.scan = scan
+        self.may_follow = replica
+        self.number = readers.count = readers.count + 1
+
+    @property
+    def offset(self) -> int:
+        """The next offset to read."""
+        self.catch_up()
+        return self.next_offset
+
+    cpdef catch_up(self):
+        """Advance a sleeping watcher to the shared position."""
+        cdef LiveReaderSet readers = self.readers
+        if self.next_offset < readers.watched_offset and self in readers.watchers:
+            if self.scan.reports:
+                self.scan._skipped += readers.watched_offset - self.next_offset
+                self.scan._offset = readers.watched_offset - 1
+                self.scan._timestamp = readers.watched_timestamp
+            self.next_offset = readers.watched_offset
+
+    cdef bint send(self, replica_log, int64_t limit, dict reads) except -1:
+        """Send the messages before `limit`, and return whether the task may go on sleeping."""
+        cdef int64_t room = self.outlet.room, next_offset
+        cdef bytes data
+        if room <= 0 or (self.scan is not None and self.scan.slow):
+            return False
+        limit = min(limit, self.end)
+        log = replica_log._log.reader
+        if self.scan is None:
+            place = self.next_offset, limit, self.framing
+            if (read := reads.get(place)) is None or len(read[0]) > room:
+                read = reads[place] = log.read_frames(self.next_offset, limit, self.framing, room, True)
+        else:
+            self.scan.only.reset()
+            room = min(room, <int64_t> MAX_FILTERED_BYTES)
+            read = log.read_frames(self.next_offset, limit, self.framing, room, True, self.scan.only)
+        data, next_offset = read
+        if data and not self.outlet.send_at_once(data):
+            return False
+        if self.scan is not None:
+            self.scan.record_read(self.next_offset, next_offset, len(data), replica_log.sent)
+        elif data:
+            replica_log.sent.add(next_offset - self.next_offset, len(data), time.monotonic())
+        self.next_offset = next_offset
+        return limit <= next_offset < self.end and (self.scan is None or self.scan._skipped < REPORT_OFFSETS)
+
+
+cdef class LiveReaderSet:
+    """The live readers of a partition. The base of `PartitionReaders`, which defines `wake` and `schedule_reports`."""
+
+    cdef readonly object partition
+    cdef readonly dict others, watchers  # the tasks of the sleeping readers
+    cdef public object index  # a `FilterIndex`, once there is a watcher
+    cdef public bint wants_reports  # whether the next commit has to call `schedule_reports`
+    cdef int64_t count, watched_offset, watched_timestamp
+
+    def __init__(self, partition):
+        self.partition = partition
+        self.others = {}
+        self.watchers = {}
+
+    def add_sleeping(self, LiveReader reader not None, task, int64_t offset, int64_t end, bint is_watcher) -> None:
+        """Serve a reader from `offset`, which is not committed yet, until it has reached `end`."""
+        if not self.watchers:
+            self.watched_offset = self.partition.replica_log.high_watermark + 1
+        reader.next_offset = offset
+        reader.end = end
+        (self.watchers if is_watcher else self.others)[reader] = task
+
+    cpdef wake_all(self):
+        for reader in [*self.others, *self.watchers]:
+            (<object> self).wake(reader)
+
+    cdef serve(self):
+        cdef LiveReader reader
+        cdef int64_t limit, begin, filtered_offsets = 0
+        cdef dict reads = {}
+        cdef list concerned = list(self.others)
+        partition = self.partition
+        replica_log = partition.replica_log
+        if partition.is_final or partition.cut_off or replica_log._log is None:
+            return self.wake_all()
+        cdef bint leads = partition.serves_as_leader
+        limit = replica_log.high_watermark + 1
+        begin = max(replica_log._log.start_offset, partition.metadata.purged)
+        if self.watchers:
+            concerned += self.concerned_watchers(replica_log._log.reader, begin, limit)
+        for reader in concerned:
+            reader.catch_up()
+            if reader.next_offset >= limit:
+                continue
+            may_send = (leads or reader.may_follow) and reader.next_offset >= begin
+            if reader.scan is not None:
+                may_send &= filtered_offsets < MAX_FILTERED_OFFSETS
+                filtered_offsets += limit - reader.next_offset
+            try:
+                if not (may_send and reader.send(replica_log, limit, reads)):
+                    (<object> self).wake(reader)
+            except (OSError, LogError):  # the task repeats the read and handles the error
+                (<object> self).wake(reader)
+            except Exception as error:
+                (<object> self).wake(reader, error)
+        if self.watchers and self.watched_offset < limit:
+            self.watched_offset = limit
+            self.watched_timestamp = self.index.timestamp
+        if self.wants_reports:
+            (<object> self).schedule_reports()
+
+    cdef list concerned_watchers(self, log, int64_t begin, int64_t limit):
+        """Return the sleeping watchers whose filters may match a message before `limit`, or all if that is unknown."""
+        cdef int64_t offset = self.watched_offset, next_offset
+        cdef set matched = set()
+        while begin <= offset < limit:
+            try:
+                frame, next_offset = log.read_frames(offset, limit, INDEX_FRAMING, nowait=True)
+            except (OSError, LogError):
+                break
+            if next_offset <= offset:
+                break
+            matched |= self.index.search(frame)
+            offset = next_offset
+        if offset < limit:
+            return list(self.watchers)
+        return sorted([watcher for watcher in matched if watcher in self.watchers], key=attrgetter("number"))
+
+
 cdef class CommitCallbacks:
-    """The base of `CommitWaiters`, which defines `_wake_task`."""
+    """The base of `CommitWaiters` (broker/partitions/replica/commit_waiters.py), which defines `_wake_task`."""
 
     cdef readonly dict waiting
+    cdef public LiveReaderSet readers
 
     def __cinit__(self):
         self.waiting = {}
 
     def committed(self) -> None:
-        """Notify the waiting tasks that the high watermark has moved."""
-        cdef int left = MAX_CALLBACKS_PER_COMMIT
-        for task, on_commit in list(self.waiting.items()):
-            left -= 1
+        """Serve the live readers, and notify the waiting tasks that the high watermark has moved."""
+        if self.readers is not None:
+            self.readers.serve()
+        for task, on_commit in list(self.waiting.items()) if self.waiting else ():
             try:
-                if left >= 0 and on_commit is not None and on_commit():
+                if on_commit is not None and on_commit():
                     continue
                 result = outcome.Value(None)
             except Exception as error:
                 result = outcome.Error(error)
             (<object> self)._wake_task(task, result)
-
-
-cdef class TailSender:
-    """The base of `_LiveMessageSender`, which defines `_serve_filtered` and `_read_shared`."""
-
-    cdef readonly object _partition, _outlet, _framing, _scan
-    cdef bint may_follow
-    cdef public int64_t offset
-
-    def __init__(self, partition, outlet, framing, scan, *, bint replica):
-        self._partition = partition
-        self._outlet = outlet
-        self._framing = framing
-        self._scan = scan
-        self.may_follow = replica
-
-    def serve(self) -> bool:
-        """Send the committed messages, or return False to leave that to the task."""
-        cdef int64_t limit, most, next_offset
-        cdef bytes data
-        partition = self._partition
-        replica = partition.replica_log
-        # In these cases the subscription ends, and its task has to send the reason.
-        if partition.is_final or not may_be_read(partition, self.may_follow):
-            return False
-        if (log := replica._log) is None or self.offset < max(log.start_offset, partition.metadata.purged):
-            return False  # messages were removed, and the task reports the gap
-        limit = replica.high_watermark + 1
-        most = self._outlet.room
-        if partition.subscribers > 1 or self._scan is not None:
-            most = min(most, MAX_SERVED_BYTES)
-        if self.offset >= limit or most <= 0:
-            return self.offset >= limit
-        try:
-            if self._scan is not None:
-                return (<object> self)._serve_filtered(limit, most)
-            if partition.subscribers > 1:
-                data, next_offset = (<object> self)._read_shared(limit, most)
-            else:
-                data, next_offset = log.reader.read_frames(self.offset, limit, self._framing, most, True)
-        except (OSError, LogError):  # the subscription's task repeats the read and handles the error
-            return False
-        if data:
-            if not self._outlet.send_at_once(data):
-                return False
-            replica.sent.add(next_offset - self.offset, len(data), time.monotonic())
-        self.offset = next_offset
-        return next_offset >= limit

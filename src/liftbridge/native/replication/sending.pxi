@@ -91,10 +91,10 @@ cdef class BatchSender:
                 (<object> self).wake_task()
 
     cdef delay_watermark(self, LinkedPartition partition):
-        """Send a partition's high watermark with the next batches, or when the poller returns to Trio."""
+        """Send a partition's high watermark with the next batches, or as soon as the poller is idle."""
         self.unsent_watermarks[partition] = None
         if len(self.unsent_watermarks) == 1:
-            self._led.read_cycle.postpone(self.send_watermarks)
+            self._led.read_cycle.when_idle(self.send_watermarks)
 
     def send_watermarks(self) -> None:
         self.offer_watermarks()

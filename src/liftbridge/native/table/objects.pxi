@@ -60,18 +60,6 @@ def outline_records(const uint8_t[::1] batch not None) -> tuple:
     return count, _place_of(first), _place_of(last)
 
 
-def size_of_records(const uint8_t[::1] batch not None, size_t count) -> int:
-    """Return the size of the first `count` records of a `RecordBatch`, or of all. Raises ValueError."""
-    cdef slice_t rest = _slice_of(batch)
-    cdef proto_field field
-    while rest.size and count:
-        if not proto_next(&rest, &field):
-            raise ValueError("a record batch is malformed")
-        if field.tag == RECORD_BATCH_RECORDS_FIELD << 3 | WIRE_BYTES:
-            count -= 1
-    return <size_t> batch.shape[0] - rest.size
-
-
 def decode_records(bytes batch not None, stream, partition, plain_type, continued_type) -> list:
     """Return the records of a `RecordBatch` as tuples of the two types. Raises ValueError if it is invalid."""
     cdef slice_t rest = _slice_of(batch)

@@ -2,9 +2,10 @@
 #
 # One iteration of Trio's run loop costs more than handling a message, and the next message often follows soon. So after
 # handling its events, the loop waits for more, unless Trio has a task to run, an expired deadline or a call from a
-# thread. While it waits, the loop cannot see Trio's own sockets or finishing threads, so it also returns to Trio after
-# IDLE_NS without an event, and after SLICE_NS in any case. If waits time out, it backs off and leaves the waiting to
-# Trio.
+# thread. While it waits, the loop cannot see Trio's own sockets or finishing threads, so it also returns to Trio at the
+# end of a slice, or after two fifths of one without an event. A slice is as long as no task has run, from SLICE_NS to
+# MAX_SLICE_NS, so work in which a task takes part is delayed little. If waits time out, the loop backs off and leaves
+# the waiting to Trio.
 #
 # Asking Trio for its state costs as much as a message, too. The loop is therefore a Trio instrument, which is told of
 # the next deadline and of each task that becomes ready. It asks only while a worker thread is likely to finish, and
@@ -30,8 +31,9 @@ cdef extern from "native/wire/poll.h" nogil:
     int sched_yield()
 
 cdef enum:
-    IDLE_NS = 2000000
     SLICE_NS = 5000000
+    MAX_SLICE_NS = 25000000
+    IDLE_NS = SLICE_NS * 2 // 5
     QUIET_NS = 1000000  # the callbacks of `ReadCycle.when_idle` run after this long without an event
     # The maximum spin times when waiting for a publisher and for a sync. Each is long enough for a sleeping peer to
     # wake up and respond. Otherwise, once both sleep, every spin would time out.
@@ -62,10 +64,9 @@ cdef class EpollLoop:
     cdef dict readers  # by descriptor: (on_readable, read cycle, on_end)
     cdef dict writers  # by descriptor
     cdef dict resting  # the read cycles that have `when_idle` callbacks
-    cdef set cycles  # the read cycles that have `postpone` callbacks
     cdef long long trio_due  # Trio's next deadline, on the clock of `poll_now`
     cdef uint64_t ready_tasks  # how many tasks have become ready since Trio began to wait
-    cdef long long threads_until  # until when a worker thread is likely to finish, because a task has just run
+    cdef long long task_ran_at  # a worker thread is likely to finish within SLICE_NS after that
     cdef public object task  # the poller's own
     cdef public bint must_ask_trio  # set by a callback that has changed a deadline, or by a thread that has called Trio
     cdef public bint syncing  # whether an fsync is in progress, which takes longer than a response from NATS
@@ -78,7 +79,6 @@ cdef class EpollLoop:
         self.readers = {}
         self.writers = {}
         self.resting = {}
-        self.cycles = set()
         self.epoll_set = poll_create()
         if self.epoll_set < 0:
             raise OSError(errno, os.strerror(errno))
@@ -129,7 +129,7 @@ cdef class EpollLoop:
     def task_scheduled(self, task) -> None:
         self.ready_tasks += 1
         if task is not self.task:
-            self.threads_until = poll_now() + SLICE_NS
+            self.task_ran_at = poll_now()
 
     def run(self, idle_seconds) -> None:
         """Handle the pending events, and keep polling while Trio has nothing to do.
@@ -137,8 +137,9 @@ cdef class EpollLoop:
         `idle_seconds` asks Trio for how long it will stay idle.
         """
         cdef PollEvent[64] events
-        cdef ReadCycle read_cycle
-        cdef long long now, until = poll_now() + SLICE_NS
+        cdef long long now = poll_now()
+        cdef long long slice_ns = min(max(now - self.task_ran_at, <long long> SLICE_NS), <long long> MAX_SLICE_NS)
+        cdef long long until = now + slice_ns
         cdef int count = poll_wait(self.epoll_set, events, 0)
         while count or self.resting:
             self.dispatch(events, count)
@@ -146,18 +147,12 @@ cdef class EpollLoop:
                 self.rest()  # run the idle callbacks while the disk syncs, so that they do not delay the acks
             if self.ready_tasks > 1 or (now := poll_now()) >= min(until, self.trio_due):
                 break
-            if now < self.threads_until or self.must_ask_trio:
+            if now < self.task_ran_at + SLICE_NS or self.must_ask_trio:
                 self.must_ask_trio = False
                 self.trio_due = now + <long long> (min(<double> idle_seconds(), 60) * 1e9)
                 if self.trio_due <= now:
                     break
-            count = self.wait(events, <long> min(self.trio_due - now, <long long> IDLE_NS), len(self.resting) > 0)
-        for read_cycle in self.cycles:
-            if read_cycle.postponed:
-                read_cycle.resting.update(read_cycle.postponed)
-                read_cycle.postponed.clear()
-                self.resting[read_cycle] = None
-        self.cycles.clear()
+            count = self.wait(events, <long> min(self.trio_due - now, slice_ns * 2 // 5), len(self.resting) > 0)
         self.rest()
 
     cdef int wait(self, PollEvent* events, long ns, bint briefly) noexcept:
@@ -178,7 +173,7 @@ cdef class EpollLoop:
         count = poll_wait(self.epoll_set, events, ns)
         if count:
             self.for_sleeps.waits = self.for_sleeps.waits * 7 // 8
-        elif ns == IDLE_NS:  # back off only from the second timeout on, as every burst of events ends with one
+        elif ns >= IDLE_NS:  # back off only from the second timeout on, as every burst of events ends with one
             self.for_sleeps.left = self.for_sleeps.waits
             self.for_sleeps.waits = min(2 * self.for_sleeps.waits + 1, MAX_BACKOFF)
         return count
@@ -260,6 +255,4 @@ cdef class EpollLoop:
                 read_cycle.end()
                 if read_cycle.resting:
                     self.resting[read_cycle] = None
-                if read_cycle.postponed:
-                    self.cycles.add(read_cycle)
         return 0

@@ -61,7 +61,6 @@ cdef class ReplicaProgress:
     cdef readonly TrafficMeter stored, sent
     cdef readonly OffsetTimeline sync_times, commit_times
     cdef readonly object waiters
-    cdef dict waiting  # `waiters.waiting`
     cdef object flusher
     cdef object _settings
     cdef readonly bint acks_need_sync  # this and the next three attributes are derived from `settings`

@@ -160,7 +160,6 @@ cdef class ReplicaProgress:
     def __init__(self, flusher, waiters):
         self.flusher = flusher
         self.waiters = waiters
-        self.waiting = waiters.waiting
 
     @property
     def received(self):
@@ -186,8 +185,7 @@ cdef class ReplicaProgress:
         """Raise the high watermark if the new value is higher, and serve the waiting subscribers."""
         if high_watermark > self.high_watermark:
             self.high_watermark = high_watermark
-            if self.waiting:
-                self.waiters.committed()
+            self.waiters.committed()
         return 0
 
     def request_sync(self, log) -> None:

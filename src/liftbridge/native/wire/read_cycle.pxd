@@ -9,7 +9,6 @@ cdef class ReadCycle:
     cdef dict last  # the callbacks of `before_end`
     cdef dict calls  # the callbacks of `later`
     cdef dict resting  # the callbacks of `when_idle`
-    cdef dict postponed  # the callbacks of `postpone`
     cdef public bint stored  # whether a publish call has used the direct path in this cycle
     cdef bint polled  # whether the poller began this cycle
     cdef object buffer  # a memoryview of the receive buffer that all connections share

@@ -41,7 +41,6 @@ cdef class ReadCycle:
         self.last = {}
         self.calls = {}
         self.resting = {}
-        self.postponed = {}
 
     def __enter__(self) -> None:
         self.begin()
@@ -110,13 +109,6 @@ cdef class ReadCycle:
         elif not self.before_end(call):
             call()
         return 0
-
-    def postpone(self, call) -> None:
-        """Like `when_idle`, but wait until the poller returns to Trio, which takes a few milliseconds at most."""
-        if self.polled:
-            self.postponed[call] = None
-        else:
-            self.when_idle(call)
 
     cdef int rest(self) except -1:
         self.last = self.resting

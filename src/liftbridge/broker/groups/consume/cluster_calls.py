@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import trio
 from google.protobuf.message import Message
@@ -22,11 +22,13 @@ from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.forwarding.relay import ResponseRelay
 from liftbridge.broker.internal_streams.cursor_batches import FETCH, SET, CursorBatchRouter, Results
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.net.rpc import (
     CallContext,
     EncodedGrpcMessages,
     Metadata,
+    NonblockingResponseSender,
     RpcFailedError,
     RpcRequest,
     rpc_error,
@@ -45,14 +47,22 @@ from liftbridge.protocol.reasons import Reason
 TIMEOUT = 10.0
 
 Response = TypeVar("Response", bound=Message)
-LocalReader = Callable[[Metadata, AsyncIterator[EncodedGrpcMessages]], Awaitable[None]]
-"""Takes the response headers and the responses of a subscription."""
+
+
+class LocalReader(NamedTuple):
+    """Gets the batches of a subscription instead of the client."""
+
+    outlet: NonblockingResponseSender
+    read: Callable[[Metadata, AsyncIterator[EncodedGrpcMessages]], Awaitable[None]]
+    """Takes the response headers, and the responses that do not go to `outlet`."""
 
 
 class LocalHandlers(Protocol):
     """This server's own handlers. They raise WrongServerError if another server is responsible."""
 
     forwarder: RpcForwarder
+
+    def follower(self, stream: str, partition_id: int, /) -> PartitionReplica | None: ...
 
     async def fetch_assignments(
         self, message: api_pb2.FetchConsumerGroupAssignmentsRequest, /
@@ -94,6 +104,7 @@ class ClusterCalls:
         self._cursors = cursors
         self._unfetched: dict[OwnedPartition, None] = {}
         self._fetching = CoalescedCall(self._fetch_positions)
+        self.follower = local.follower
 
     async def heartbeat(
         self, message: api_pb2.FetchConsumerGroupAssignmentsRequest
@@ -181,6 +192,12 @@ class ClusterCalls:
         local = partial(self._local.read, message, self.request, read_local, context)
         with _as_rpc_errors():
             await self._local.forwarder.own_subscription(self.request, context, message, local, read_remote)
+
+    async def subscribe_to_follower(self, message: api_pb2.SubscribeRequest, reader: LocalReader) -> None:
+        """Make one attempt to read a partition from this server's follower."""
+        message.readISRReplica = True
+        with _as_rpc_errors():
+            await self._local.read(message, self.request, reader, self._context("SubscribeBatches", math.inf))
 
     async def _unary(
         self,

@@ -1,4 +1,7 @@
-"""Reads one partition for a `Consume` call, from this server's log or from its leader.
+"""Reads one partition for a `Consume` call, from this server's replica or from its leader.
+
+A follower serves the member only while `serves_member` holds. Otherwise, and after any failure of the
+follower, the leader does, until a poll finds that the follower can take over again.
 
 Invariants:
 - A new subscription continues after the last record that was sent, so the client notices no leader change.
@@ -10,17 +13,19 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import trio
 
 from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.forwarding.relay import ResponseRelay
-from liftbridge.broker.groups.consume.batches import BatchCutter, EncodedRecords
-from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, is_temporary
+from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, LocalReader, is_temporary
 from liftbridge.broker.groups.consume.responses import ResponseQueue, header_of
+from liftbridge.broker.partitions.reading.availability import serves_member
+from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import shown
+from liftbridge.native._replication import BatchCutter, RecordSender
 from liftbridge.net.rpc import EncodedGrpcMessages, Metadata, RpcFailedError, StatusCode, rpc_error
 from liftbridge.net.rpc.errors import reason_of
 from liftbridge.proto import api_pb2
@@ -28,6 +33,7 @@ from liftbridge.proto.api_pb2 import ConsumeResponse
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.group_member import BATCH_BYTES, RETRY_DELAY
 from liftbridge.protocol.group_partitions import OwnedPartition
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.names import FROM_OLDEST
 from liftbridge.protocol.reader_state import STATE_HEADER, ReaderState
 from liftbridge.protocol.reasons import Reason
@@ -35,19 +41,24 @@ from liftbridge.util.backoff import ExponentialBackoff
 
 _OVERLAP_DELAY = 0.5  # see `Member.may_overlap`
 _READONLY_POLL_INTERVAL = 5.0
+_FOLLOWER_POLL_INTERVAL = 1.0
 _FAILURES_BEFORE_WARNING = 20  # about 15 s of retries, which is longer than a failover
 
 logger = logging.getLogger("liftbridge.groups")
 
 
-class PartitionFeed:
+class PartitionFeed(RecordSender):
     """The reader of one `OwnedPartition` of a member of `streams`.
+
+    The base class (`native/replication/consume.pxi`) is the outlet to which commits and relays pass records.
 
     Attributes:
         is_announced: whether the client was told of the assignment.
     """
 
     _stream: StreamRecord
+    _owned: OwnedPartition
+    _responses: ResponseQueue
 
     def __init__(
         self,
@@ -57,16 +68,18 @@ class PartitionFeed:
         streams: Sequence[str],
         only: SubscriptionFilter,
     ) -> None:
+        super().__init__(
+            responses, owned, header_of(ConsumeResponse.RECORDS, owned).SerializeToString(), BATCH_BYTES
+        )
         self.is_announced = False
-        self._owned = owned
         self._member = cluster.member
         self._cluster = cluster
-        self._responses = responses
         self._streams = streams
         self._filter = only
         self._last = FROM_OLDEST  # the offset after which reading continues
         self._reader_state = ""
         self._failures = 0
+        self._failed_after = FROM_OLDEST  # `_last` at the time of the last failure
         self._backoff = ExponentialBackoff(0.02, 1.0)
 
     async def run(self) -> None:
@@ -113,6 +126,10 @@ class PartitionFeed:
 
     async def _recover(self, error: RpcFailedError) -> None:
         """Prepare the next subscription, or raise an error that is permanent."""
+        if self._last != self._failed_after:
+            self._failed_after = self._last
+            self._failures = 0
+            self._backoff.reset()
         reason = reason_of(error.status)
         if reason == Reason.END_OF_READONLY:
             await self._wait_until_writable()
@@ -161,7 +178,40 @@ class PartitionFeed:
     # One subscription.
 
     async def _subscribe(self) -> None:
-        """Read from the leader. Before the announcement, this only ends the earlier owner's subscription."""
+        """Read the partition. Before the announcement, this only ends the earlier owner's subscription."""
+        local = LocalReader(self, self._read_local)
+        while True:
+            if self._follower_serves():
+                with suppress(RpcFailedError):  # the leader serves the member, or has the definite error
+                    await self._cluster.subscribe_to_follower(self._request(), local)
+                    return
+            async with trio.open_nursery() as tasks:
+                if self._cluster.follower(*self._owned.key) is not None:
+                    tasks.start_soon(self._await_follower, tasks.cancel_scope)
+                failure = None
+                try:
+                    await self._cluster.subscribe(self._request(), local, self._read_remote)
+                except RpcFailedError as error:
+                    failure = error  # raised below, since the nursery would wrap it in an ExceptionGroup
+                tasks.cancel_scope.cancel()
+                break
+        if failure is not None:
+            raise failure
+
+    def _follower_serves(self) -> bool:
+        if not self.is_announced or self._member.may_overlap:
+            return False  # only the leader can end the subscription of an earlier owner
+        follower = self._cluster.follower(*self._owned.key)
+        return follower is not None and serves_member(follower, max(self._last + 1, 0))
+
+    async def _await_follower(self, relay: trio.CancelScope) -> None:
+        """Cancel the relay when this server's replica can serve the member."""
+        while not relay.cancel_called:
+            await trio.sleep_until(next_check(_FOLLOWER_POLL_INTERVAL))
+            if self._follower_serves():
+                relay.cancel()
+
+    def _request(self) -> api_pb2.SubscribeRequest:
         member = self._member
         request = api_pb2.SubscribeRequest(
             stream=self._owned.stream,
@@ -177,7 +227,7 @@ class PartitionFeed:
             reportSkipped=bool(self._filter),
         )
         self._filter.fill(request)
-        await self._cluster.subscribe(request, self._read_local, self._read_remote)
+        return request
 
     def _on_headers(self, headers: Metadata) -> None:
         self._reader_state = str(dict(headers).get(STATE_HEADER, ""))
@@ -234,16 +284,16 @@ class PartitionFeed:
     def _send_next(self, cutter: BatchCutter, frames: memoryview, max_records: int) -> None:
         owned = self._owned
         responses = self._responses
-        if owned.revoked or not responses.has_room:  # either can change while the frames are loaded
+        if not self._may_send():  # that can change while the frames are loaded
             return
-        batch = cutter.take(frames, max_records)
-        if isinstance(batch, EncodedRecords):
-            self._check_continues(batch.first_offset)
-            responses.add(header_of(ConsumeResponse.RECORDS, owned), batch.pieces, batch.record_count)
-            self._advance(batch.last_offset)
-        elif batch.skipped:
+        message = cutter.take(frames, max_records, BATCH_BYTES)
+        if cutter.count:
+            self._check_continues(cutter.first_offset)
+            self._send_records(message, cutter)
+        elif (batch := api_pb2.RecordBatch.FromString(message[PREFIX_SIZE:])).skipped:
             self._check_continues(batch.offset)
-            self._advance(batch.offset)
+            self._last = batch.offset
+            responses.advance(owned.position, batch.offset)
         elif batch.offset > (first_missing := max(self._last + 1, 0)):
             gap = header_of(ConsumeResponse.GAP, owned)
             gap.gapFirst = first_missing
@@ -254,12 +304,6 @@ class PartitionFeed:
     def _check_continues(self, offset: int) -> None:
         if offset <= self._last:
             self._rewind(offset)
-
-    def _advance(self, offset: int) -> None:
-        self._last = offset
-        self._responses.advance(self._owned.position, offset)
-        self._failures = 0
-        self._backoff.reset()
 
 
 def _deleted_error(owned: OwnedPartition) -> RpcFailedError:

@@ -9,64 +9,50 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable
 from itertools import takewhile
 
 import trio
 
 from liftbridge.broker.events import AutoResetEvent
 from liftbridge.core.metadata.validation import shown
+from liftbridge.native._replication import ResponseLedger, UncommittedResponse
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcRequest
 from liftbridge.proto.api_pb2 import ConsumeRequest, ConsumeResponse
 from liftbridge.protocol.group_member import Member
-from liftbridge.protocol.group_partitions import OwnedPartition, Position
+from liftbridge.protocol.group_partitions import OwnedPartition
 from liftbridge.protocol.group_window import WorkWindow
-from liftbridge.protocol.grpc_messages import message_prefix
+from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE
 from liftbridge.protocol.metadata_errors import invalid
 
 
-@dataclass(eq=False, slots=True)
-class UncommittedResponse:
-    """A response, and the positions that its commit advances."""
-
-    header: ConsumeResponse
-    sent_at: float
-    records: int
-    progress: dict[Position, int] = field(default_factory=dict)
-    start: int | None = None  # the client's answer to an assignment
-    committed: trio.Event | None = None
-
-
-class ResponseQueue:
+class ResponseQueue(ResponseLedger):
     """The responses that a client has yet to commit.
+
+    The base class (`native/replication/consume.pxi`) sends responses and applies commits.
 
     Attributes:
         records: how many records they have.
-        turn: lets the partitions take turns. Hold it from `wait_for_room` to `add`.
+        turn: lets the tasks of partitions take turns. Hold it from `wait_for_room` to `send`.
         assembly: held by the one partition that has a message in memory that no budget counts.
         advanced: set when a position has changed.
         room: set when `has_room` may have become true.
         is_draining: whether no more records may be sent.
     """
 
+    window: WorkWindow
+    advanced: AutoResetEvent
+    room: AutoResetEvent
+    _unsent: deque[EncodedGrpcMessages]
+
     def __init__(self, request: RpcRequest, member: Member, window: WorkWindow) -> None:
-        self.records = 0
+        now = trio.lowlevel.current_clock().current_time
+        super().__init__(request.outlet, member, window, now, AutoResetEvent(), AutoResetEvent())
         self.turn = trio.StrictFIFOLock()
         self.assembly = trio.Lock()
-        self.advanced = AutoResetEvent()
-        self.is_draining = False
         self._request = request
-        self._member = member
-        self.window = window
-        self._last_id = 0
-        self._batches = 0  # uncommitted responses with records
-        self._committed_at = 0.0
-        self._uncommitted: deque[UncommittedResponse] = deque()
-        self._unsent: deque[EncodedGrpcMessages] = deque()  # the first is being sent
         self._is_closed = False
         self._queued = AutoResetEvent()
-        self.room = AutoResetEvent()
 
     @property
     def waiting_since(self) -> float | None:
@@ -75,7 +61,7 @@ class ResponseQueue:
 
     def describe_oldest(self) -> str:
         oldest = self._uncommitted[0]
-        header = oldest.header
+        header = ConsumeResponse.FromString(oldest.fields)
         if not oldest.records:
             return f"a {ConsumeResponse.Kind.Name(header.kind)} response"
         return (
@@ -85,51 +71,26 @@ class ResponseQueue:
 
     # Sending.
 
-    def add(
-        self, header: ConsumeResponse, pieces: Sequence[memoryview] = (), records: int = 0
-    ) -> UncommittedResponse:
-        """Send a response, whose field `records` is encoded in `pieces`."""
-        self._last_id += 1
-        header.id = self._last_id
-        response = UncommittedResponse(header, trio.current_time(), records)
-        self._uncommitted.append(response)
-        self.records += records
-        self._batches += records > 0
-        encoded = header.SerializeToString()
-        frame = b"".join([message_prefix(len(encoded) + sum(map(len, pieces))), encoded, *pieces])
-        outlet = self._request.outlet
-        if self._unsent or not (outlet.responding and outlet.send_at_once(frame)):
-            self._unsent.append(EncodedGrpcMessages(frame))
-            self._queued.set()
-        return response
+    def add(self, notice: ConsumeResponse) -> UncommittedResponse:
+        """Send a response without records."""
+        return self.send(notice.SerializeToString(), EMPTY_MESSAGE, 0)
+
+    def _send_later(self, frame: bytes) -> None:
+        self._unsent.append(EncodedGrpcMessages(frame))
+        self._queued.set()
 
     async def announce(self, kind: ConsumeResponse.Kind, owned: OwnedPartition) -> int | None:
         """Send a notice and wait for its commit. Return the start offset if the client supplies one."""
         response = self.add(header_of(kind, owned))
-        response.committed = trio.Event()
-        await response.committed.wait()
+        committed = response.committed = trio.Event()
+        await committed.wait()
         return response.start
-
-    def advance(self, position: Position, offset: int) -> None:
-        """Count a partition as handled up to `offset`, once all responses so far are committed."""
-        if self._uncommitted:
-            self._uncommitted[-1].progress[position] = offset
-        else:
-            position.handled = offset
-            self.advanced.set()
 
     async def wait_for_room(self) -> int:
         """Wait until records may be sent, and return how many fit into the response."""
-        while not self.has_room:
+        while not self.has_room():
             await self.room.wait()
         return self.window.batch_records
-
-    @property
-    def has_room(self) -> bool:
-        is_full = self.records >= self.window.max_records or self._batches >= self.window.max_batches
-        return not (is_full or self._unsent or self.is_draining) and self._member.has_lease(
-            trio.current_time()
-        )
 
     async def send_all(self) -> None:
         """Send what the connection could not take at once, until `close`."""
@@ -149,42 +110,24 @@ class ResponseQueue:
     # Commits.
 
     def commit(self, request: ConsumeRequest) -> None:
-        """Apply a request of the client. Raises MetadataError if it is invalid."""
+        """Apply a request that `take_commits` has left. Raises MetadataError if it is invalid."""
         if request.HasField("open"):
             raise invalid("only the first request of Consume has `open`")
         if request.commit > self._last_id:
             raise invalid(
                 f"commit is {request.commit}, but the last response of this call has the id {self._last_id}"
             )
-        committed = list(takewhile(lambda response: response.header.id <= request.commit, self._uncommitted))
         if request.starts:
-            _record_starts(request, committed)
-        if not committed:
-            return
-        records = batches = 0
-        for response in committed:
-            self._uncommitted.popleft()
-            records += response.records
-            batches += response.records > 0
-            for position, offset in response.progress.items():
-                position.handled = offset
-                self.advanced.set()
-            if response.committed is not None:
-                response.committed.set()
-        now = trio.current_time()
-        seconds = now - max(self._committed_at, committed[0].sent_at)
-        self.window.on_commit(records, batches, seconds, has_more=self._batches > batches)
-        self._committed_at = now
-        self.records -= records
-        self._batches -= batches
-        self.room.set()
+            _record_starts(request, takewhile(lambda each: each.id <= request.commit, self._uncommitted))
+        self._apply([request.commit])
 
 
-def _record_starts(request: ConsumeRequest, committed: list[UncommittedResponse]) -> None:
+def _record_starts(request: ConsumeRequest, committed: Iterable[UncommittedResponse]) -> None:
+    headers = ((ConsumeResponse.FromString(response.fields), response) for response in committed)
     assigned = {
-        (response.header.stream, response.header.partition): response
-        for response in committed
-        if response.header.kind == ConsumeResponse.ASSIGNED
+        (header.stream, header.partition): response
+        for header, response in headers
+        if header.kind == ConsumeResponse.ASSIGNED
     }
     for start in request.starts:
         name = f"the start of partition {start.partition} of stream {shown(start.stream)}"

@@ -72,6 +72,22 @@ def _not_established_error(partition: PartitionReplica) -> RpcFailedError:
     return rpc_error(Reason.UNAVAILABLE, text)
 
 
+def serves_member(partition: PartitionReplica, next_offset: int) -> bool:
+    """Return whether a follower may serve a group's member from `next_offset` on, in place of its leader.
+
+    Whatever needs a decision is left to the leader: a gap, which it counts as the group's loss, the end of a
+    read-only partition, and whether readers prevent an automatic pause.
+    """
+    if not (partition.follows_closely and partition.readable) or partition.is_final:
+        return False
+    settings = partition.settings
+    if settings.auto_pause_time and settings.auto_pause_disable_if_subscribers:
+        return False
+    log = partition.log
+    begin = max(log.start_offset, partition.metadata.purged, partition.leader_start)
+    return begin <= next_offset <= log.next_offset
+
+
 def withholds(partition: PartitionReplica, offset: int) -> bool:
     """Whether a leader has this offset, but cannot tell yet whether an earlier leader has committed it."""
     return partition.serves_as_leader and not partition.established and offset < partition.log.next_offset

@@ -1,9 +1,9 @@
 """A cache of encoded messages that several subscribers of a partition share.
 
-Subscribers at the end of a partition all need the same new messages, and subscribers that have started
-together replay the same old ones. Without the cache, each would read and encode them again. The cache has the
-bytes that are sent to clients, up to a limit for the whole process. The least recently used entries are
-removed first. If one subscriber reads from the disk, others that need the same messages wait for the result.
+Subscribers that have started or fallen behind together catch up with the same messages. Without the cache,
+each would read and encode them again. The cache has the bytes that are sent to clients, up to a limit for the
+whole process. The least recently used entries are removed first. If one subscriber reads from the disk,
+others that need the same messages wait for the result.
 
 The key of a read is its first offset, its framing and the `log_version` of the partition. Compaction and
 truncation change existing messages, so they assign a new version. Stale entries then no longer match, and
@@ -79,22 +79,6 @@ class EncodedMessageCache:
             # Waiting subscribers check the cache again. After an error, they read for themselves.
             del self._reading[key]
             done.set()
-        self._keep(key, result)
-        return result
-
-    def read_at_once(self, content: object, offset: int, limit: int, read: Callable[[], Read]) -> Read:
-        """Read like `read`, but synchronously. Raises BlockingIOError if another subscriber is
-        reading the frames."""
-        if not self.max_bytes:
-            return read()
-        key = (content, offset)
-        found = self._find(key, limit)
-        if found is not None:
-            return found
-        if key in self._reading:
-            raise BlockingIOError("these frames are being read by another subscriber")
-        self.misses += 1
-        result = read()
         self._keep(key, result)
         return result
 

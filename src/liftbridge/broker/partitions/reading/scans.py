@@ -10,7 +10,7 @@ this position in a report: an empty message, and a message with `skipped`, `offs
 Invariants:
 - A report follows all messages up to its offset.
 - Skipped messages are reported after `REPORT_SECONDS` or `REPORT_OFFSETS`, before a gap, and before the end.
-  Reports to watchers may take longer (`watchers.py`).
+  Reports to many readers at the end of a partition may take longer (`live.py`).
 
 Tests: tests/system/server/test_server_filters.py.
 """
@@ -18,7 +18,6 @@ Tests: tests/system/server/test_server_filters.py.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 
 import trio
@@ -29,15 +28,14 @@ from liftbridge.broker.partitions.reading.read_limits import read_limits
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log import LogOptions
 from liftbridge.log.search import FilteredLogReader
-from liftbridge.native._wire import TrafficMeter
-from liftbridge.net.rpc import rpc_error
+from liftbridge.native._replication import REPORT_OFFSETS, ScanProgress
+from liftbridge.net.rpc import NonblockingResponseSender, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFilter
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
 from liftbridge.protocol.reasons import Reason
 
 REPORT_SECONDS = 1.0
-REPORT_OFFSETS = 65_536
 # A filter with more comparisons per message than this runs in a thread, because one large batch could block
 # the event loop for many milliseconds.
 _MAX_LOOP_COMPARISONS = 16
@@ -74,7 +72,7 @@ def scan_of(
     return scan
 
 
-class FilteredScan:
+class FilteredScan(ScanProgress):
     """The read state of one subscription that has a filter.
 
     Attributes:
@@ -105,8 +103,6 @@ class FilteredScan:
         self.is_indexable = bool(message_filter.subjects or message_filter.keys)
         self.newest_only = newest_only
         self.reports = reports
-        self._skipped = 0
-        self._offset = self._timestamp = 0
         self._reported = trio.current_time()
 
     async def read(self, read: Callable[..., Read], offsets: int) -> Read:
@@ -124,22 +120,10 @@ class FilteredScan:
         except BlockingIOError:
             return await trio.to_thread.run_sync(read, limiter=limits.filtered_reads)
 
-    def record_read(self, offset: int, next_offset: int, size: int, sent: TrafficMeter) -> None:
-        """Update the traffic counters and the scan position after a read that returned `size` bytes. The read
-        started at `offset`, and the next one starts at `next_offset`."""
-        if size:
-            sent.add(self.only.passed, size, time.monotonic())
-        if self.reports and next_offset != offset:
-            self._skipped += abs(next_offset - offset) - self.only.passed
-            self._offset = next_offset - 1 if next_offset > offset else next_offset + 1
-            self._timestamp = self.only.timestamp
-
-    def skip(self, offset: int, next_offset: int, timestamp: int) -> None:
-        """Advance over offsets that are known not to match. `timestamp` is that of the last one."""
-        if self.reports:
-            self._skipped += next_offset - offset
-            self._offset = next_offset - 1
-            self._timestamp = timestamp
+    @property
+    def has_skipped(self) -> bool:
+        """Whether there is something to report."""
+        return self._skipped > 0
 
     @property
     def deadline(self) -> float:
@@ -153,7 +137,20 @@ class FilteredScan:
         skipped since the last report."""
         if not self._skipped:
             return b""
-        report = api_pb2.Message(offset=self._offset, timestamp=self._timestamp, skipped=self._skipped)
+        frames = self._encode_report()
         self._skipped = 0
         self._reported = trio.current_time()
+        return frames
+
+    def report_at_once(self, outlet: NonblockingResponseSender) -> bool:
+        """Send a report if the outlet takes it. Otherwise return False, and make the report due."""
+        if not outlet.send_at_once(self._encode_report()):
+            self._reported = -math.inf
+            return False
+        self._skipped = 0
+        self._reported = trio.current_time()
+        return True
+
+    def _encode_report(self) -> bytes:
+        report = api_pb2.Message(offset=self._offset, timestamp=self._timestamp, skipped=self._skipped)
         return EMPTY_MESSAGE + message_frame(report.SerializeToString())

@@ -2,15 +2,15 @@
 
 A subscription moves through a log in large reads. Each read returns a buffer of complete gRPC messages, which
 is sent without changes. Only committed messages are delivered. At the end of the log, commits send new
-messages directly while the task of the subscription sleeps (`_LiveMessageSender`). `Subscribe` and
-`SubscribeBatches` differ only in the `Framing` of these reads.
+messages directly while the task of the subscription sleeps (`live.py`). `Subscribe` and `SubscribeBatches`
+differ only in the `Framing` of these reads.
 
 Retention or a purge may remove messages before a subscriber gets them. The subscription continues at the
 oldest message. A client that sends the metadata `liftbridge-gaps` is notified by an empty message, followed
 by a message that contains only the offset where the subscription continues.
 
 A subscription with a filter has a `FilteredScan` (`scans.py`). Its reads return only the messages that match,
-and bypass the frame cache. At the end of the log, a filter by key or subject waits in `watchers.py`.
+and bypass the frame cache.
 
 The reads of a consumer group end before each message that was skipped for it (`core/metadata/skips.py`), and
 continue after it.
@@ -27,6 +27,7 @@ Tests: tests/system/server/test_server_subscribe.py.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field, replace
@@ -36,21 +37,22 @@ import trio
 
 from liftbridge.broker.partitions.reading.availability import (
     interruption_error,
+    serves_member,
     unreadable_error,
     wait_established,
     withholds,
 )
 from liftbridge.broker.partitions.reading.decoding import first_offset
 from liftbridge.broker.partitions.reading.frame_cache import EncodedMessageCache, Read
+from liftbridge.broker.partitions.reading.live import SubscriptionReader
 from liftbridge.broker.partitions.reading.read_limits import read_soon
 from liftbridge.broker.partitions.reading.scans import FilteredScan
-from liftbridge.broker.partitions.reading.watchers import Watcher, WatcherRegistry
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.deletions import may_have_missed
 from liftbridge.core.metadata.skips import skipped_offsets
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.log.reader import Framing
-from liftbridge.native._replication import TailSender, may_be_read
+from liftbridge.native._replication import may_be_read
 from liftbridge.net.rpc import (
     EncodedGrpcMessages,
     NonblockingResponseSender,
@@ -63,6 +65,8 @@ from liftbridge.protocol.reader_state import ReaderState
 from liftbridge.protocol.reasons import Reason
 
 READ_BYTES = 262144
+# How long a member waits for a follower's read or repair before it turns to the leader.
+FOLLOWER_TIMEOUT = 1.0
 
 
 @dataclass(slots=True)
@@ -74,7 +78,7 @@ class DeliveryPosition:
     """
 
     task_offset: int | None = None
-    tail: _LiveMessageSender | Watcher | None = None
+    tail: SubscriptionReader | None = None
     on_gap: Callable[[int, int], None] = lambda first, end: None
 
     def next_offset(self, start: int) -> int:
@@ -92,6 +96,7 @@ class SubscriptionRange:
         is_empty: whether there is nothing to deliver. The subscription then ends after the handshake.
         readonly: whether the subscription ends because the partition is readonly.
         replica: whether a follower may serve it.
+        followed_epoch: the leader epoch, if a follower serves it to a member in place of the leader.
         due: the start offset that the client requested if it wants gap reports, and otherwise None.
         scan: the state of the filter, if there is one.
         for_copy: whether it continues past `stop` as far as the log is compacted.
@@ -106,6 +111,7 @@ class SubscriptionRange:
     is_empty: bool = False
     readonly: bool = False
     replica: bool = False
+    followed_epoch: int | None = None
     due: int | None = None
     scan: FilteredScan | None = None
     for_copy: bool = False
@@ -121,12 +127,13 @@ class Delivery:
     Attributes:
         outlet: sends newly committed messages directly while the subscription's task sleeps.
         cache: the reads that the subscribers of this server share.
+        tasks: for the timers of reports.
     """
 
     framing: Framing
     outlet: NonblockingResponseSender
     cache: EncodedMessageCache
-    watchers: WatcherRegistry
+    tasks: trio.Nursery
 
 
 async def refuse_paused(partition: PartitionReplica) -> AsyncIterator[EncodedGrpcMessages]:
@@ -169,7 +176,7 @@ async def deliver(
         raise
     finally:
         partition.subscribers -= 1
-        if isinstance(subscription.position.tail, Watcher):
+        if subscription.position.tail is not None:
             subscription.position.tail.close()
 
 
@@ -181,7 +188,9 @@ async def forward(
     """Yield the messages of a range in ascending order, and wait for those that are not committed yet."""
     offset = subscription.start if subscription.due is None else subscription.due
     scan = subscription.scan
-    tail = subscription.position.tail = _tail_of(partition, subscription, delivery)
+    tail = subscription.position.tail = subscription.position.tail or SubscriptionReader(
+        partition, delivery.tasks, delivery.outlet, delivery.framing, scan, replica=subscription.replica
+    )
     while True:
         subscription.position.task_offset = offset
         if scan is not None and scan.deadline <= trio.current_time():
@@ -199,33 +208,32 @@ async def forward(
             if subscription.due is not None:
                 yield _gap(offset, scan)
             continue
-        limit = partition.replica_log.high_watermark + 1
-        if subscription.stop is not None:
-            limit = min(limit, subscription.stop + 1)
         skip = _next_skip(partition, subscription, offset)
+        ends = (skip, None if subscription.stop is None else subscription.stop + 1)
+        end = min((each for each in ends if each is not None), default=None)
+        limit = partition.replica_log.high_watermark + 1
         if offset >= limit:
             if partition.is_final and offset > partition.replica_log.written_offset:
                 raise _readonly_end_error()
             if withholds(partition, offset):
                 await wait_established(partition)
-            elif skip is not None:
-                # A new leader's high watermark can be below a skipped message, which `tail` would send.
-                await partition.waiters.wait()
-            elif scan is not None and not isinstance(tail, Watcher):
-                offset = await _wait_filtered(partition, scan, tail, offset)
-            elif tail is None:
-                await partition.waiters.wait()
             else:
-                offset = await tail.follow(offset)
+                offset = await tail.follow(offset, end)
             continue
         if skip == offset:
             offset += 1
             continue
         first = offset
-        limit = limit if skip is None else min(limit, skip)
-        messages, offset = await read_messages(partition, first, limit, scan, delivery)
+        limit = limit if end is None else min(limit, end)
+        with trio.move_on_after(
+            math.inf if subscription.followed_epoch is None else FOLLOWER_TIMEOUT
+        ) as wait:
+            messages, offset = await read_messages(partition, first, limit, scan, delivery)
+        if wait.cancelled_caught:
+            raise rpc_error(Reason.UNAVAILABLE, f"{partition} is slow or damaged on this follower")
         offset = offset if skip is None else min(offset, skip)
         check_deletions(partition, subscription.reader, first)
+        _check_follower(partition, subscription, first)
         if subscription.due is not None and first < log.start_offset:
             # The log start moved during the read. Report a gap, but only up to the first message read.
             begin = min(log.start_offset, _first_read(bytes(messages.data), offset, scan))
@@ -251,28 +259,6 @@ def _next_skip(partition: PartitionReplica, subscription: SubscriptionRange, off
     return min((skip for skip in skips if skip >= offset), default=None)
 
 
-def _tail_of(
-    partition: PartitionReplica, subscription: SubscriptionRange, delivery: Delivery
-) -> _LiveMessageSender | Watcher | None:
-    """Return the object that sends new commits while the task sleeps, if any. `deliver` closes a watcher."""
-    if subscription.stop is not None:
-        return None
-    scan = subscription.scan
-    sender = _LiveMessageSender(partition, subscription, delivery)
-    if scan is not None and scan.is_indexable:
-        return delivery.watchers.watch(partition, scan, sender, delivery.outlet)
-    return None if scan is not None and scan.slow else sender
-
-
-async def _wait_filtered(
-    partition: PartitionReplica, scan: FilteredScan, tail: _LiveMessageSender | None, offset: int
-) -> int:
-    """Wait at the end of a partition, at most until a report is due. Returns the offset to continue at."""
-    with trio.move_on_at(scan.deadline):
-        await (partition.waiters.wait() if tail is None else tail.follow(offset))
-    return offset if tail is None else tail.offset
-
-
 def _begin(partition: PartitionReplica) -> int:
     """Return the first offset that may be delivered. The log may still contain purged messages before it."""
     return max(partition.log.start_offset, partition.metadata.purged)
@@ -290,55 +276,6 @@ def _first_read(frames: bytes, next_offset: int, scan: FilteredScan | None) -> i
     if scan is not None and scan.only.first >= 0:
         return scan.only.first
     return first_offset(frames) if frames else next_offset
-
-
-class _LiveMessageSender(TailSender):
-    """The sender for a subscription that has caught up. It sends on each commit while the task sleeps.
-
-    The base class has `serve`, and the attribute `offset`, which is the next one to read.
-    """
-
-    __slots__ = ("_cache",)
-
-    _partition: PartitionReplica
-    _outlet: NonblockingResponseSender
-    _scan: FilteredScan | None
-
-    def __init__(
-        self, partition: PartitionReplica, subscription: SubscriptionRange, delivery: Delivery
-    ) -> None:
-        super().__init__(
-            partition, delivery.outlet, delivery.framing, subscription.scan, replica=subscription.replica
-        )
-        self._cache = delivery.cache
-
-    async def follow(self, offset: int) -> int:
-        """Send messages from `offset` on each commit until the task is woken. Return the next offset."""
-        self.offset = offset
-        await self._partition.waiters.wait(self.serve)
-        return self.offset
-
-    def _read_shared(self, limit: int, most: int) -> Read:
-        partition = self._partition
-        read = partial(partition.log.reader.read_frames, self.offset, limit, self._framing, most, nowait=True)
-        if not _shareable(partition, self.offset):
-            return read()
-        content = partition.replica_log.log_version, self._framing
-        return self._cache.read_at_once(content, self.offset, limit, read)
-
-    def _serve_filtered(self, limit: int, most: int) -> bool:
-        scan = self._scan
-        reader = self._partition.log.reader
-        assert scan is not None
-        scan.only.reset()
-        data, next_offset = reader.read_frames(self.offset, limit, self._framing, most, True, scan.only)
-        if data and not self._outlet.send_at_once(data):
-            return False
-        deadline = scan.deadline
-        scan.record_read(self.offset, next_offset, len(data), self._partition.replica_log.sent)
-        self.offset = next_offset
-        # Unless it is a watcher, the task has a timer for reports, and must be woken to reset it.
-        return next_offset >= limit and (scan.is_indexable or scan.deadline == deadline)
 
 
 def _shareable(partition: PartitionReplica, offset: int) -> bool:
@@ -478,7 +415,18 @@ def check_running(partition: PartitionReplica, subscription: SubscriptionRange) 
         and subscription.reader.unclean_epoch != partition.metadata.unclean_epoch
     ):
         raise rpc_error(Reason.UNAVAILABLE, f"{partition} has had an unclean election; subscribe again")
-    check_deletions(partition, subscription.reader, subscription.position.next_offset(subscription.start))
+    next_offset = subscription.position.next_offset(subscription.start)
+    _check_follower(partition, subscription, next_offset)
+    check_deletions(partition, subscription.reader, next_offset)
+
+
+def _check_follower(partition: PartitionReplica, subscription: SubscriptionRange, next_offset: int) -> None:
+    """Raise UNAVAILABLE if a member that reads from this follower has to continue at the leader."""
+    epoch = subscription.followed_epoch
+    if epoch is not None and not (
+        epoch == partition.metadata.leader_epoch and serves_member(partition, next_offset)
+    ):
+        raise rpc_error(Reason.UNAVAILABLE, f"{partition} has to be read from its leader now")
 
 
 def check_deletions(partition: PartitionReplica, reader: ReaderState | None, next_offset: int) -> None:

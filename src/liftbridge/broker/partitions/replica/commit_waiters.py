@@ -1,16 +1,10 @@
-"""Lets tasks, such as those of subscriptions, wait for commits and other changes of a partition.
+"""Lets tasks wait for commits and other changes of a partition.
 
-Waking a task for each message would cost more than the message itself: it takes one event loop iteration to
-read the message, and another one to send it. So a subscription that has sent all committed messages registers
-a callback, and its task sleeps. The commit calls the callback, which sends the next messages. The task is
-woken for everything else: a change of the partition's state, a client that does not read, or data that is not
-in memory.
+Waking a task for each message would cost more than the message itself. So a task can leave a callback that
+handles each commit while it sleeps, as that of a work queue does. Subscriptions sleep in `readers` instead
+(`reading/live.py`).
 
-Invariants:
-- Each wait ends with exactly one wakeup.
-- The task sleeps while its callback runs, so the two never send at the same time.
-- A commit runs a limited number of callbacks, because they block the event loop. The remaining tasks are
-  woken instead.
+Invariant: each wait ends with exactly one wakeup.
 """
 
 from __future__ import annotations
@@ -32,12 +26,9 @@ they affect neither the commit nor the other readers."""
 class CommitWaiters(CommitCallbacks):
     """The tasks that wait for commits on one partition. A commit calls `committed` of the base class."""
 
-    __slots__ = ("on_change",)
+    __slots__ = ()
 
     waiting: dict[trio.lowlevel.Task, OnCommit | None]
-
-    def __init__(self) -> None:
-        self.on_change: Callable[[], None] | None = None  # wakes the partition's watchers (`watchers.py`)
 
     async def wait(self, on_commit: OnCommit | None = None) -> None:
         """Wait for a change. A commit only wakes the task if `on_commit` returns False or is None."""
@@ -59,5 +50,5 @@ class CommitWaiters(CommitCallbacks):
         for task in self.waiting:
             trio.lowlevel.reschedule(task)
         self.waiting.clear()
-        if self.on_change is not None:
-            self.on_change()
+        if self.readers is not None:
+            self.readers.wake_all()

@@ -96,6 +96,7 @@ class PartitionReplica:
         was_opened: whether the log has been opened once, and so has been verified after any power loss.
         cut_off: why clients must use another server, as a phrase that follows the partition's name in an
             error. Empty if this server can serve them.
+        may_be_stale: whether this server is cut off or impaired, or has no link to the leader.
         closing, closed: whether `stop` was called, and whether the task has closed the log since.
     """
 
@@ -112,6 +113,7 @@ class PartitionReplica:
         "is_final",
         "is_named_leader",
         "is_resumed",
+        "may_be_stale",
         "metadata",
         "predecessor",
         "prefix",
@@ -171,6 +173,7 @@ class PartitionReplica:
         self.closing = self.closed = self._state is ReplicaState.PAUSED
         self.is_resumed = self.was_opened = False
         self.cut_off = ""
+        self.may_be_stale = False
         self.is_named_leader = is_named_leader
         self.predecessor = ""
         self.intake = NatsIntake(self.replica_log, intakes, is_first=is_new and is_named_leader)
@@ -243,6 +246,17 @@ class PartitionReplica:
     def matches_leader(self) -> bool:
         """Whether this replica leads, or its log is confirmed to be a prefix of the leader's."""
         return self.leader_role is not None or (self._fetcher is not None and self._fetcher.machine.accepted)
+
+    @property
+    def follows_closely(self) -> bool:
+        """Whether this replica has an intact prefix of its leader's log, and learns of commits at once."""
+        if self._fetcher is None or self.cut_off or self.may_be_stale:
+            return False
+        flaws = PartitionProblemCategory.DAMAGE, PartitionProblemCategory.DIFFERENCE
+        if any(map(self._problems.get, flaws)):
+            return False
+        machine = self._fetcher.machine
+        return self._fetcher.is_served and machine.accepted and self.log.last_epoch == machine.epoch
 
     @property
     def fill_progress(self) -> tuple[int, int] | None:
@@ -370,6 +384,7 @@ class PartitionReplica:
         problem = PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, text, advice, stores=True)
         self._problems.set(PartitionProblemCategory.DAMAGE, problem if text else None)
         self.replica_log.recorded = None
+        self.waiters.wake()
 
     def differences_changed(self, texts: Sequence[str]) -> None:
         """Set the problem that describes differences between the replicas, or clear it if there are none."""
