@@ -6,6 +6,8 @@ The defaults are those of the official Go client, except that nothing is allowed
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
+from importlib.util import find_spec
+from typing import Literal
 
 from liftbridge.client._util.durations import check_seconds
 
@@ -25,7 +27,8 @@ class Options:
     """Timeouts and limits for `connect`. Times are in seconds, and sizes in bytes.
 
     Raises:
-        ValueError: A value is not positive, or `stream_window` is outside the range that HTTP/2 allows.
+        ValueError: A value is not positive, `stream_window` is outside the range that HTTP/2 allows, or
+            `compression` is not available.
     """
 
     timeout: float = 10.0
@@ -64,11 +67,20 @@ class Options:
     """The size of each connection's send buffer. Senders wait while it is full."""
     tracing: bool = True
     """Whether to create spans if the program uses OpenTelemetry."""
+    compression: Literal["none", "gzip", "zstd"] = "none"
+    """How batches and large messages cross the network, in both directions.
+
+    `zstd` is several times faster than `gzip`, and needs `liftbridge-client[zstd]`.
+    """
 
     def __post_init__(self) -> None:
         for field in fields(self):
             check_seconds(field.name, getattr(self, field.name))
-            if field.type != "bool" and not getattr(self, field.name) > 0:
+            if field.type in ("int", "float") and not getattr(self, field.name) > 0:
                 raise ValueError(f"{field.name} must be positive, not {getattr(self, field.name)!r}")
         if not 64 * KIB <= self.stream_window < 1 << 31:
             raise ValueError(f"stream_window must lie between 65536 and 2147483647, not {self.stream_window}")
+        if self.compression not in ("none", "gzip", "zstd"):
+            raise ValueError(f"compression must be 'none', 'gzip' or 'zstd', not {self.compression!r}")
+        if self.compression == "zstd" and find_spec("zstandard") is None:
+            raise ValueError("zstd needs the package zstandard: install liftbridge-client[zstd], or use gzip")

@@ -34,6 +34,9 @@ _ZSTD_BLOCK_BYTES = 128 * 1024
 class DecompressedTooLargeError(ValueError):
     """The content of a compressed message exceeds the limit."""
 
+    def __init__(self, limit: int) -> None:
+        super().__init__(f"more than {limit} bytes when decompressed")
+
 
 class MessageCodec(Protocol):
     """One `grpc-encoding`. An instance belongs to one thread."""
@@ -64,7 +67,7 @@ class GzipCodec:
         except zlib.error as error:
             raise ValueError(f"not valid gzip: {error}") from None
         if len(content) > limit:
-            raise DecompressedTooLargeError
+            raise DecompressedTooLargeError(limit)
         if not decompressor.eof or decompressor.unused_data:
             raise ValueError("not exactly one gzip stream")
         return content
@@ -103,7 +106,7 @@ class ZstdCodec:
             if declared in (0, self._zstandard.CONTENTSIZE_UNKNOWN):
                 return self._decompress_unknown_size(data, limit)
             if declared > limit:
-                raise DecompressedTooLargeError
+                raise DecompressedTooLargeError(limit)
             return self._decompressor.decompress(data, allow_extra_data=False)
         except self._zstandard.ZstdError as error:
             raise ValueError(f"not valid zstd: {error}") from None
@@ -115,7 +118,7 @@ class ZstdCodec:
             while block := reader.read(_ZSTD_BLOCK_BYTES):
                 size += len(block)
                 if size > limit:
-                    raise DecompressedTooLargeError
+                    raise DecompressedTooLargeError(limit)
         decompressor = self._decompressor.decompressobj()
         content = decompressor.decompress(data)
         if not decompressor.eof or decompressor.unused_data:

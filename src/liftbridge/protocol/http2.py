@@ -34,6 +34,7 @@ SETTINGS_MAX_FRAME_SIZE = 5
 SETTINGS_MAX_HEADER_LIST_SIZE = 6
 # A custom setting from the experimental range: the server accepts PINGs at any rate.
 SETTINGS_TAKES_PINGS = 0xF11B
+SETTINGS_TAKES_ZSTD = 0xF11C  # another one: the server accepts requests with `grpc-encoding: zstd`
 # The payload of the keepalive PINGs of Liftbridge servers and clients.
 LIVE_PING = b"liftlive"
 

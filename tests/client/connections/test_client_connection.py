@@ -6,6 +6,7 @@ The peer is a plain socket in a thread; what it sends is built by hand.
 from __future__ import annotations
 
 import contextlib
+import gzip
 import socket
 import threading
 
@@ -19,6 +20,7 @@ import liftbridge.client as lc
 from liftbridge.client._connections.connection import open_connection
 from liftbridge.client._connections.header_blocks import HeaderBlockDecoder
 from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_messages import message_frame, split_messages
 
 OK = b"\x88\x0f\x10\x10application/grpc"  # :status 200 and the content type, as literals
 TRAILERS_OK = b"\x00\x0bgrpc-status\x010"
@@ -370,3 +372,37 @@ def test_single_messages_return_their_windows(backend):
         update = (http2.WINDOW_UPDATE, 0, 1, (18_000).to_bytes(4, "big"))
         with peer._arrived:
             assert peer._arrived.wait_for(lambda: update in peer.frames, 20)
+
+
+@both_backends
+def test_server_that_has_not_announced_zstd_gets_gzip_and_may_respond_without_compression(backend):
+    async def scenario():
+        async with connected(peer, compression="zstd") as connection:
+            call = await connection.call("Publish")
+            await call.send(message_frame(b"small") + message_frame(bytes(1000)))
+            sent = dict(hpack.Decoder().decode((await in_thread(peer.wait, http2.HEADERS))[3]))
+            assert (sent["grpc-encoding"], sent["liftbridge-compression"]) == ("gzip", "zstd")
+            small, large = split_messages((await in_thread(peer.wait, http2.DATA))[3])
+            assert (small, gzip.decompress(large)) == (b"small", bytes(1000))
+            peer.send(headers(OK), message(b"plain"))
+            assert await call.receive() == [b"plain"]
+
+    with Peer() as peer:
+        run(backend, scenario)
+
+
+@pytest.mark.parametrize(
+    ("data", "text"), [(gzip.compress(bytes(1001)), "max_message_bytes"), (b"not gzip", "not valid gzip")]
+)
+def test_invalid_compressed_response_fails_after_the_earlier_ones(data, text):
+    async def scenario():
+        async with connected(peer, compression="gzip", max_message_bytes=1000) as connection:
+            call = await connection.call("Subscribe")
+            frames = [b"\1" + message_frame(each)[1:] for each in (gzip.compress(bytes(1000)), data)]
+            peer.send(headers(OK), http2.frame(http2.DATA, 0, 1, b"".join(frames)))
+            assert await call.receive() == [bytes(1000)]
+            with pytest.raises(lc.RpcError, match=text):
+                await call.receive()
+
+    with Peer() as peer:
+        run("trio", scenario)

@@ -20,6 +20,7 @@ ROOT = Path(__file__).parents[3]
 BACKEND = runpy.run_path(str(ROOT / "client" / "build_backend.py"))
 # What a module imports only when the program has it, or only for type checkers.
 OPTIONAL = {
+    "grpc_compression.py": {"zstandard"},
     "background.py": {"trio"},
     "spans.py": {"opentelemetry"},
     "taskiq.py": {"taskiq"},

@@ -27,6 +27,7 @@ from typing import NoReturn
 
 import anyio
 
+from liftbridge.client._connections.compression import ConnectionCompression
 from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._connections.header_blocks import (
     NO_TABLE,
@@ -70,6 +71,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import Options
 from liftbridge.protocol import http2
 from liftbridge.protocol.credentials import HEADER, is_loopback
+from liftbridge.protocol.grpc_compression import COMPRESSION_METADATA, DecompressedTooLargeError
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.protocol.heartbeats import HEARTBEAT, HEARTBEAT_HEADER, heartbeat_header, heartbeat_interval
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
@@ -116,6 +118,7 @@ class GrpcClientCall:
         "_needed",
         "_precredited",
         "_window_owed",
+        "compression",
         "deadline",
         "extended_deadline",
         "id",
@@ -137,6 +140,7 @@ class GrpcClientCall:
         self.id = call_id
         self.method = method
         self.send_window = send_window
+        self.compression: ConnectionCompression | None = None
         self.token = ""
         self.token_is_new = True
         """Whether the token was freshly read from its file or function for this call."""
@@ -193,7 +197,7 @@ class GrpcClientCall:
         Raises:
             RpcError: The call has ended.
         """
-        view = memoryview(data)
+        view = memoryview(data if self.compression is None else self.compression.compress(data))
         position = 0
         size = len(view)
         if last and not size and not self._finished:
@@ -219,9 +223,11 @@ class GrpcClientCall:
         Returns False, having sent nothing, if they do not all fit. The caller must then use `send`.
         """
         connection = self._connection
-        size = len(data)
-        if size > self.room:
+        if len(data) > self.room:
             return False
+        if self.compression is not None:
+            data = bytes(self.compression.compress(data))
+        size = len(data)
         self.send_window -= size
         connection.send_window -= size
         connection.write_data(self.id, data, last=last)
@@ -363,7 +369,7 @@ class GrpcClientCall:
 
         Returns:
             The messages, their size in the buffer, and the bytes needed to complete the next message. The
-                last number is 0 if the next message is compressed or too large.
+                last number is 0 if the next message is invalid or too large.
         """
         inbound = self._inbound
         size = len(inbound)
@@ -375,27 +381,48 @@ class GrpcClientCall:
             while size - position >= PREFIX_SIZE:
                 flag, length = unpack(view, position)
                 end = position + PREFIX_SIZE + length
-                if flag or length > self._connection.options.max_message_bytes:
+                if (
+                    flag > (self.compression is not None)
+                    or length > self._connection.options.max_message_bytes
+                ):
                     return messages, position, 0
                 if end > size:
                     return messages, position, end - position
-                messages.append(bytes(view[position + PREFIX_SIZE : end]))
+                message = bytes(view[position + PREFIX_SIZE : end])
+                if flag:
+                    try:
+                        message = self._decompress(message)
+                    except ValueError:
+                        return messages, position, 0
+                    limit -= len(message)
+                messages.append(message)
                 position = end
                 if position >= limit:
                     break
         return messages, position, PREFIX_SIZE
 
+    def _decompress(self, message: bytes) -> bytes:
+        assert self.compression is not None
+        return self.compression.response_codec.decompress(message, self._connection.options.max_message_bytes)
+
     def _reject_next_message(self) -> NoReturn:
-        """Cancel the call and raise an error, because its next message is compressed or too large."""
+        """Cancel the call and raise an error, because its next message is invalid or too large."""
         flag, length = PREFIX.unpack_from(self._inbound)
         self.cancel()
-        if flag:
+        if flag > (self.compression is not None):
             raise _malformed(f"the response has the unsupported compression flag {flag}")
         limit = self._connection.options.max_message_bytes
+        size = f"{length} bytes"
+        if length <= limit:
+            try:
+                self._decompress(bytes(self._inbound[PREFIX_SIZE : PREFIX_SIZE + length]))
+            except DecompressedTooLargeError as error:
+                size = str(error)
+            except ValueError as error:
+                raise _malformed(f"a compressed response is {error}") from None
         raise ResponseTooLargeError.of(
             Reason.RESOURCE_EXHAUSTED,
-            f"{self.method}: the server sends a message of {length} bytes, the limit is {limit} "
-            "(max_message_bytes)",
+            f"{self.method}: the server sends a message of {size}, the limit is {limit} (max_message_bytes)",
             may_have_run=True,
         )
 
@@ -462,6 +489,7 @@ class GrpcClientConnection:
         self._head = b"".join(http2.literal(name, value) for name, value in head.items())
         self._metadata = b"".join(http2.literal(name, value) for name, value in metadata.items())
         self._credentials = credentials
+        self._compression: ConnectionCompression | None = None  # set when the server's SETTINGS arrive
         self._frames = http2.Http2FrameParser(_MAX_FRAME_SIZE)
         self._decoder = HeaderBlockDecoder(_MAX_HEADER_BLOCK)
         self._calls: dict[int, GrpcClientCall] = {}
@@ -708,10 +736,14 @@ class GrpcClientConnection:
             metadata = {DELAYS_HEADER: "1", **metadata}  # a wait for a quota would look like silence
         for name, value in metadata.items():
             block += http2.literal(name, value)
+        compression = None if COMPRESSION_METADATA in metadata else self._compression
+        if compression is not None:
+            block += compression.headers
         call_id = self._next_id
         self._next_id = self._next_id + 2
         self.write(http2.frame(http2.HEADERS, http2.END_HEADERS, call_id, block))
         call = GrpcClientCall(self, call_id, method, self._peer_window)
+        call.compression = compression
         call.token = token
         call.token_is_new = token_is_new
         if self.maybe_proxied and method.startswith(("Subscribe", "Fetch")):  # these calls only read
@@ -940,6 +972,9 @@ class GrpcClientConnection:
         if not self._has_settings:
             settings.setdefault(http2.SETTINGS_MAX_CONCURRENT_STREAMS, http2.MAX_STREAM_ID)  # no limit
             self.maybe_proxied = http2.SETTINGS_TAKES_PINGS not in settings
+            if self.options.compression != "none":
+                takes_zstd = settings.get(http2.SETTINGS_TAKES_ZSTD) == 1
+                self._compression = ConnectionCompression(self.options.compression, takes_zstd=takes_zstd)
             self._has_settings = True
             self._handshake_done.set()
         for name, value in settings.items():

@@ -25,6 +25,7 @@ import anyio.from_thread
 import anyio.to_thread
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 
+from liftbridge.client._connections.compression import UNCOMPRESSED
 from liftbridge.client._connections.connection import GrpcClientCall
 from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
@@ -331,7 +332,7 @@ class _PartitionReader:
         span = self.span
         await source.same_stream(self.router, self.number)
         connection = await self.router.leader(source.query.stream, self.number, lasting=True)
-        with await connection.call("Subscribe", metadata=REPORT_GAPS) as call:
+        with await connection.call("Subscribe", metadata={**REPORT_GAPS, **UNCOMPRESSED}) as call:
             try:
                 received = await self._open(call)
             except InvalidArgumentError as error:

@@ -244,6 +244,7 @@ class GrpcServerConnection:
                     http2.SETTINGS_MAX_FRAME_SIZE: limits.max_frame_size,
                     http2.SETTINGS_MAX_HEADER_LIST_SIZE: limits.max_header_list_size,
                     http2.SETTINGS_TAKES_PINGS: 1,
+                    http2.SETTINGS_TAKES_ZSTD: 1,
                 }
             )
         )

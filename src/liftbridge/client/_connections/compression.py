@@ -1,0 +1,52 @@
+"""Compresses a client's requests, and asks for compressed responses, as `Options.compression` says.
+
+A server that does not know `liftbridge-compression` ignores it, but it refuses a call whose requests have an
+unknown encoding. Requests therefore use zstd only if the server has announced it in its SETTINGS. Older
+servers and proxies get gzip.
+"""
+
+from __future__ import annotations
+
+from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_compression import (
+    CODECS,
+    COMPRESSION_METADATA,
+    MIN_COMPRESSED_BYTES,
+    compress_if_smaller,
+)
+from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
+
+UNCOMPRESSED = {COMPRESSION_METADATA: "identity"}
+"""The metadata of a call that reads its responses as raw bytes, and so must not get compressed ones."""
+
+
+class ConnectionCompression:
+    """The compression of one connection.
+
+    Attributes:
+        response_codec: decompresses the responses.
+        headers: the encoded headers that each call has to send.
+    """
+
+    def __init__(self, encoding: str, *, takes_zstd: bool) -> None:
+        request_encoding = encoding if takes_zstd else "gzip"
+        self.response_codec = CODECS[encoding]()
+        self._request_codec = self.response_codec if takes_zstd else CODECS[request_encoding]()
+        self.headers = (
+            http2.literal("grpc-encoding", request_encoding)
+            + http2.literal("grpc-accept-encoding", encoding)
+            + http2.literal(COMPRESSION_METADATA, encoding)
+        )
+
+    def compress(self, messages: bytes | memoryview) -> bytes | memoryview:
+        """Compress those of the whole length-prefixed messages that are large enough and shrink."""
+        view = memoryview(messages)
+        parts: list[bytes | memoryview] = []
+        copied = end = 0
+        while len(view) - end > MIN_COMPRESSED_BYTES:
+            start = end
+            end += PREFIX_SIZE + PREFIX.unpack_from(view, start)[1]
+            if compressed := compress_if_smaller(self._request_codec, view[start + PREFIX_SIZE : end]):
+                parts += (view[copied:start], PREFIX.pack(1, len(compressed)), compressed)
+                copied = end
+        return b"".join((*parts, view[copied:])) if parts else messages
