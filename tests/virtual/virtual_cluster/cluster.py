@@ -111,7 +111,7 @@ class Cluster:
         names = self.nats_cluster.names
         return names[self.names.index(name) % len(names)]
 
-    def client(self, *names: str, **options: float) -> AbstractAsyncContextManager[Client]:
+    def client(self, *names: str, **options: float | str) -> AbstractAsyncContextManager[Client]:
         """Connect a client that starts from these servers, or from all."""
         return connect(*self.addresses(*names), token=self.token, options=Options(**options))
 

@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import gzip
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -18,6 +19,7 @@ import h2.config
 import h2.connection
 import h2.events
 import trio
+import zstandard
 from google.protobuf.message_factory import GetMessageClass
 from hyperframe.frame import Frame, GoAwayFrame
 
@@ -29,6 +31,10 @@ from virtual_cluster.world import world
 PREFIX_SIZE = 5
 FRAME_HEADER_SIZE = 9
 NO_FORWARDING = {"liftbridge-forwarded": ""}  # a call that was forwarded is not forwarded again
+DECOMPRESS = {
+    "gzip": gzip.decompress,
+    "zstd": lambda data: zstandard.ZstdDecompressor().decompressobj(read_across_frames=True).decompress(data),
+}
 METHODS = {
     method.name: method
     for module in (api_pb2, cluster_pb2, health_pb2, queue_pb2)
@@ -58,6 +64,7 @@ class RawCall:
         self._awaits_ping_ack = False
         self.is_half_closed = False
         self.server = ""
+        self._encoding = ""
 
     def begin(self, server: str, metadata: dict[str, str]) -> None:
         self.server = server
@@ -102,7 +109,10 @@ class RawCall:
         """Return the next response. Raises CallEndedError at the end of the call."""
         while len(self._data) < (end := PREFIX_SIZE + int.from_bytes(self._data[1:PREFIX_SIZE], "big")):
             self._handle(await self._next_event())
-        response = GetMessageClass(self._method.output_type).FromString(bytes(self._data[PREFIX_SIZE:end]))
+        message = bytes(self._data[PREFIX_SIZE:end])
+        if self._data[0]:
+            message = DECOMPRESS[self._encoding](message)
+        response = GetMessageClass(self._method.output_type).FromString(message)
         del self._data[:end]
         return response
 
@@ -135,6 +145,7 @@ class RawCall:
             self._http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
         elif isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
             headers = dict(event.headers)
+            self._encoding = headers.get("grpc-encoding", self._encoding)
             if "grpc-status" in headers:
                 raise CallEndedError(headers)
         elif isinstance(event, h2.events.PingAckReceived):

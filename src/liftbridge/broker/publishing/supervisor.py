@@ -31,7 +31,13 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.transport import PartTransport
 from liftbridge.broker.requests import NOTHING, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.features import IMPAIRMENTS_LEVEL, LANES_LEVEL, MARKS_LEVEL, supported_level
+from liftbridge.core.metadata.features import (
+    COMPRESSED_FRAMES_LEVEL,
+    IMPAIRMENTS_LEVEL,
+    LANES_LEVEL,
+    MARKS_LEVEL,
+    supported_level,
+)
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.native._wire import TARGET_DELAY, FrameWriter, PartReceiver, PublishLane
 from liftbridge.net.nats.connection import NatsUnavailableError
@@ -71,6 +77,7 @@ class LaneSupervisor:
         self._streams = services[PartitionService].streams
         self._publisher = services[PartitionService].publisher
         self._read_cycle = services.read_cycle
+        self._default_compression = services.config.streams.compression
         self._cluster = cluster
         self._pausing = services[PartitionService].pausing
         self._space = services[StorageService].space
@@ -119,13 +126,21 @@ class LaneSupervisor:
             leader = partition.leader or (self._own if lane.partition in lane.route.intakes else "")
             lane.via_nats = not self._is_enabled or self._publisher.paths.needs_nats(stream, lane.partition)
             lane.is_numbered = partition.replicas != (self._own,)
-        writer = self._receiver if leader == self._own else self._transport.writers.get(leader)
+        writer = self._receiver if leader == self._own else self._link_writer(leader, stream)
         if leader != lane.leader:
             lane.rewind(self.explain_timeout(lane))
         elif lane.writer is not None and writer is not lane.writer:
             lane.rewind(f"the link to the leader {leader} was lost")
         lane.leader = leader
         lane.writer = writer
+
+    def _link_writer(self, leader: str, stream: StreamRecord | None) -> FrameWriter | None:
+        if stream is None or (writers := self._transport.writers.get(leader)) is None:
+            return None
+        is_compressed = (stream.settings.compression or self._default_compression) != "none"
+        broker = self._state.brokers.get(leader)
+        can_expand = broker is not None and broker.feature_level >= COMPRESSED_FRAMES_LEVEL
+        return writers.compressing if is_compressed and can_expand else writers.plain
 
     def explain_timeout(self, lane: PublishLane) -> str:
         """Return why the parts of a lane get no response.

@@ -11,11 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 import trio
 
 from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.peers import PeerLinkManager, PublishLink
+from liftbridge.broker.publishing.compressed_frames import FrameCompression
 from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest, RequestRouter
 from liftbridge.native._wire import FrameWriter, LaneTable, PartReceiver, PublishLane
 from liftbridge.util.containment import retrying, run_contained
@@ -28,11 +30,18 @@ MAX_OPEN_BYTES = 4 << 20
 LINK_WAIT_SECONDS = 0.5
 
 
+class LinkWriters(NamedTuple):
+    """The writers of one link. Each has frames of its own, so a lane rewinds if it changes between them."""
+
+    plain: FrameWriter
+    compressing: FrameWriter
+
+
 class PartTransport:
     """The publish links of one server, in both directions. `on_change` is called when one opens or is lost.
 
     Attributes:
-        writers: the writer of each open outgoing link, by server.
+        writers: the writers of each open outgoing link, by server.
     """
 
     def __init__(
@@ -44,7 +53,7 @@ class PartTransport:
         tasks: trio.Nursery,
         on_change: Callable[[], None],
     ) -> None:
-        self.writers: dict[str, FrameWriter] = {}
+        self.writers: dict[str, LinkWriters] = {}
         self._lanes = lanes
         self._receiver = receiver
         self._peers = peers
@@ -90,20 +99,24 @@ class PartTransport:
     async def _use_link(self, link: PublishLink) -> None:
         server = link.other.server_id
         self._missed_since.pop(server, None)
-        link.handle = self._lanes.receive_results
-        writer = self.writers[server] = FrameWriter(link.output.add_message, self._peers.read_cycle)
+        compression = FrameCompression(link.output.add_message)
+        link.handle = lambda frame: self._lanes.receive_results(compression.expand(frame))
+        writers = self.writers[server] = LinkWriters(
+            FrameWriter(link.output.add_message, self._peers.read_cycle),
+            FrameWriter(compression.send_compressed, self._peers.read_cycle),
+        )
         try:
             self._on_change()
             await trio.sleep_forever()
         finally:
-            if self.writers.get(server) is writer:
+            if self.writers.get(server) is writers:
                 del self.writers[server]
             self._on_change()
 
     async def _serve_link(self, link: PublishLink) -> None:
-        link.handle = partial(
-            self._receiver.receive, results=FrameWriter(link.output.add_message, self._peers.read_cycle)
-        )
+        compression = FrameCompression(link.output.add_message)
+        results = FrameWriter(compression.send_results, self._peers.read_cycle)
+        link.handle = lambda frame: self._receiver.receive(compression.expand(frame), results)
         await trio.sleep_forever()
 
     async def _ask(self, server: str, lane: PublishLane, frame: bytes, seconds: float) -> None:

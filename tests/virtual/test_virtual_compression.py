@@ -1,0 +1,97 @@
+"""What compression saves on each link of a cluster, and that the messages arrive unchanged."""
+
+from collections import Counter
+
+import pytest
+from virtual_cluster.calls import all_values, create
+from virtual_cluster.raw_rpc import open_call
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.servers import form_quiet
+from virtual_cluster.steps import STREAM, move
+
+from liftbridge.broker.publishing import supervisor
+from liftbridge.core.metadata.features import FEATURE_LEVEL
+from liftbridge.protocol import http2
+
+VALUES = [b'{"number": %d, "text": "%s"}' % (number, b"the same words " * 20) for number in range(2000)]
+SIZE = sum(map(len, VALUES))
+
+
+async def prepare(cluster, **fields):
+    """Create a stream that only s2 has, and return the bytes that each machine receives from then on."""
+    await form_quiet(cluster)
+    await create("s1", replicationFactor=1, natsCopies={"value": False}, **fields)
+    async with cluster.client() as client:
+        await move(client, "s2")
+    received = Counter()
+
+    def count(target, data):
+        received[target] += len(data)
+        return data
+
+    cluster.network.rewrite = count
+    return received
+
+
+async def publish_through(server):
+    batches = [
+        {"stream": STREAM, "ackPolicy": "ALL", "messages": [{"value": each} for each in VALUES[at : at + 40]]}
+        for at in range(0, len(VALUES), 40)
+    ]
+    async with open_call(server, "PublishBatches", **batches[0]) as call:
+        for batch in batches[1:]:
+            assert not (await call.receive()).refusals
+            await call.send(**batch)
+        assert not (await call.receive()).refusals
+
+
+@pytest.mark.parametrize(
+    ("compression", "needed_level", "is_compressed"),
+    [("zstd", 0, True), ("lz4", 0, True), ("none", 0, False), ("zstd", FEATURE_LEVEL + 1, False)],
+)
+@scenario
+async def test_forwarded_batches_of_compressed_streams_are_compressed(
+    cluster, compression, needed_level, is_compressed
+):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(supervisor, "COMPRESSED_FRAMES_LEVEL", needed_level)
+        received = await prepare(cluster, compression=compression)
+        await publish_through("s3")
+    assert received["s2"] < SIZE / 5 if is_compressed else received["s2"] > SIZE
+    assert await all_values("s2") == VALUES
+
+
+@pytest.mark.parametrize("compression", ["gzip", "zstd"])
+@pytest.mark.parametrize("seems_proxied", [False, True])
+@scenario
+async def test_python_client_compresses_both_directions(cluster, compression, seems_proxied):
+    received = await prepare(cluster)
+    if seems_proxied:
+        count = cluster.network.rewrite
+        setting = http2.SETTINGS_TAKES_ZSTD.to_bytes(2, "big") + (1).to_bytes(4, "big")
+        cluster.network.rewrite = lambda target, data: count(target, data.replace(setting, bytes(6)))
+    async with cluster.client("s2", compression=compression) as client:
+        async with client.publisher(STREAM) as publisher:
+            await publisher.send_batch(VALUES)
+        async with client.subscribe(STREAM, start="earliest", stop=len(VALUES) - 1) as messages:
+            assert [message.value async for message in messages] == VALUES
+        await client.publish(STREAM, VALUES[0] * 100)
+        assert max(received.values()) < SIZE / 5, received
+    assert await all_values("s2") == [*VALUES, VALUES[0] * 100]
+
+
+@pytest.mark.parametrize("encoding", ["gzip", "zstd"])
+@scenario
+async def test_relayed_subscription_is_compressed(cluster, encoding):
+    received = await prepare(cluster)
+    await publish_through("s2")
+    received.clear()
+    metadata = {"liftbridge-compression": encoding, "grpc-accept-encoding": encoding}
+    values = []
+    async with open_call(
+        "s3", "SubscribeBatches", metadata=metadata, stream=STREAM, startPosition="EARLIEST"
+    ) as call:
+        while len(values) < len(VALUES):
+            values += [record.value for record in (await call.receive()).records]
+    assert values == VALUES
+    assert received["client"] < SIZE / 5
