@@ -1,8 +1,9 @@
 // Creates a stream, publishes the lines of standard input, "KEY VALUE", in batches, and reads them back in batches.
+// Both directions are compressed with gzip.
 //
 //     npm ci && npm run build && seq -f 'ann %g' 100000 | node dist/bulk.js ADDRESS STREAM
 import { createInterface } from "node:readline";
-import { credentials } from "@grpc/grpc-js";
+import { compressionAlgorithms, credentials, Metadata } from "@grpc/grpc-js";
 import { call, responses } from "./consumers";
 import { produce } from "./producer";
 import * as api from "./stubs/api";
@@ -12,7 +13,11 @@ const BATCH_SIZE = 1000;
 
 const [address, stream] = process.argv.slice(2);
 if (!stream) throw new Error("usage: node dist/bulk.js ADDRESS STREAM");
-const client = new api.APIClient(address, credentials.createInsecure());
+const client = new api.APIClient(address, credentials.createInsecure(), {
+  "grpc.default_compression_algorithm": compressionAlgorithms.gzip, // for requests
+});
+const compressedResponses = new Metadata();
+compressedResponses.set("liftbridge-compression", "gzip");
 
 async function* readInput() {
   const batch = [];
@@ -39,7 +44,7 @@ async function publish() {
 async function read(partition: number, count: number) {
   const request = api.SubscribeRequest.create({ stream, partition, startPosition: api.StartPosition.EARLIEST });
   let received = 0;
-  for await (const batch of responses<api.RecordBatch>(client.subscribeBatches(request))) {
+  for await (const batch of responses<api.RecordBatch>(client.subscribeBatches(request, compressedResponses))) {
     received += batch.records.length;
     if (received >= count) break;
   }

@@ -1,4 +1,5 @@
 // Creates a stream, publishes the lines of standard input, "KEY VALUE", in batches, and reads them back in batches.
+// Both directions are compressed with zstd.
 //
 //	go generate && seq -f 'ann %g' 100000 | go run ./bulk ADDRESS STREAM
 package main
@@ -73,7 +74,8 @@ func main() {
 	if len(os.Args) != 3 {
 		log.Fatal("usage: bulk ADDRESS STREAM")
 	}
-	conn := must(grpc.NewClient(os.Args[1], grpc.WithTransportCredentials(insecure.NewCredentials())))
+	compression := grpc.WithDefaultCallOptions(grpc.UseCompressor("zstd")) // the server then responds in zstd too
+	conn := must(grpc.NewClient(os.Args[1], grpc.WithTransportCredentials(insecure.NewCredentials()), compression))
 	ctx, client, stream := context.Background(), lb.NewAPIClient(conn), os.Args[2]
 	request := &lb.CreateStreamRequest{Name: stream, Subject: stream, Partitions: partitions, ReplicationFactor: -1}
 	request.MinIsr = &lb.NullableInt32{Value: 2}

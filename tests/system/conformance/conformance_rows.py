@@ -537,8 +537,8 @@ REFUSED = (
     ),
     ("an ack inbox that a stream records, with authorization", "a client could write into that stream"),
     (
-        "gRPC compression other than gzip",
-        "`UNIMPLEMENTED`. The original refuses gzip too; responses are never compressed",
+        "gRPC compression other than gzip and zstd",
+        "`UNIMPLEMENTED`. The original refuses all compression",
     ),
 )
 # Statuses that test_statuses.py has no entry for.
