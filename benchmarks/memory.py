@@ -38,9 +38,10 @@ from tables import machine_line, table
 from liftbridge.bench import machine
 from liftbridge.broker.config.memory_limits import BASE_BYTES
 from liftbridge.client import Options, RpcError, connect
-from liftbridge.client._connections.connection import GrpcClientConnection, open_connection, split_address
+from liftbridge.client._connections.connection import GrpcClientConnection, open_connection
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.util.addresses import split_address
 
 KIB = 1024
 MIB = 1024 * KIB

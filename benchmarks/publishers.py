@@ -27,9 +27,10 @@ import trio
 from deployments import Deployment, Settings
 
 from liftbridge.client import Options, connect
-from liftbridge.client._connections.connection import GrpcClientConnection, open_connection, split_address
+from liftbridge.client._connections.connection import GrpcClientConnection, open_connection
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.util.addresses import split_address
 
 TIMEOUT = 120.0
 PUBLISHERS = 60

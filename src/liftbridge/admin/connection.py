@@ -21,6 +21,7 @@ from liftbridge.admin.context_file import ConnectionContext
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus, unreadable_file_error
 from liftbridge.admin.values import seconds
+from liftbridge.util.addresses import split_address
 
 if TYPE_CHECKING:
     import ssl
@@ -54,11 +55,8 @@ class ConnectionTarget:
 
 def check_addresses(servers: Iterable[str]) -> None:
     """Raise ValueError if an address is invalid."""
-    if servers:
-        from liftbridge.client._connections.connection import split_address
-
-        for server in servers:
-            split_address(server)
+    for server in servers:
+        split_address(server)
 
 
 def add_flags(

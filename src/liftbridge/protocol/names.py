@@ -21,6 +21,8 @@ DELAYS_HEADER = "liftbridge-delays"
 # The request header of `SetCursor` with the creation time, in ns, of the stream that the client was reading.
 # Without it, the position applies to whichever stream has that name when the call arrives.
 STREAM_CREATED_HEADER = "liftbridge-stream-created"
+# The request header with the id of the server that the caller cannot reach.
+UNREACHABLE = "liftbridge-unreachable"
 # The cause of the problem that is reported for a server that does not respond.
 SILENT_CAUSE = "silent"
 

@@ -7,7 +7,7 @@ import trio
 from peers_support import Node, greet, linked, net, own, stranger, wait_idle
 from waiting import spin_until
 
-from liftbridge.broker.peers.call_pipe import SERVICE, MessageChannel
+from liftbridge.broker.peers.call_pipe import SERVICE, HandshakeChannel
 from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.client._connections.connection import open_connection
 from liftbridge.client.errors import ResourceExhaustedError, RpcError, StatusCode
@@ -64,7 +64,7 @@ async def test_link_gives_no_access_to_the_api():
         await connection.ready()
         assert await connection.unary("FetchMetadata", b"", 5) == b""
         with await connection.call(f"/{SERVICE}/{PeerLinkKind.CONTROL.value}") as link:
-            await greet(MessageChannel(link), PeerLinkKind.CONTROL, own(1), node)
+            await greet(HandshakeChannel(link), PeerLinkKind.CONTROL, own(1), node)
             while not node.peers.linked:
                 await trio.sleep(0.01)
             with pytest.raises(RpcError, match="only for other servers of the cluster"):

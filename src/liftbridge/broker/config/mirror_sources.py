@@ -20,7 +20,7 @@ from pathlib import Path
 
 from liftbridge.broker.config import sources, values
 from liftbridge.broker.config.values import ConfigError, ConfigValueParser, Raw, RawConfigValue, shown
-from liftbridge.client._connections.connection import split_address
+from liftbridge.util.addresses import split_address
 
 KEY = "mirrors.sources.file"
 

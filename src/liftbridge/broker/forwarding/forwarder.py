@@ -35,10 +35,8 @@ from liftbridge.broker.forwarding.errors import CutOffError, WrongServerError
 from liftbridge.broker.forwarding.go_subscriptions import GoClientSubscriptionRegistry
 from liftbridge.broker.forwarding.redirects import RedirectPolicy
 from liftbridge.broker.forwarding.relay import ResponseRelay
-from liftbridge.broker.forwarding.upstreams import UpstreamConnectionPool
+from liftbridge.broker.forwarding.upstreams import ForwardedCall, UpstreamConnectionPool
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.client._connections.connection import GrpcClientCall
-from liftbridge.client._connections.relays import UNREACHABLE
 from liftbridge.client.errors import RpcError, UnsupportedError
 from liftbridge.net.rpc import (
     CallContext,
@@ -50,7 +48,7 @@ from liftbridge.net.rpc.errors import relayed_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 from liftbridge.protocol.grpc_messages import message_frame
-from liftbridge.protocol.names import API_SERVICE
+from liftbridge.protocol.names import API_SERVICE, UNREACHABLE
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.record_batches import SUBSCRIBE_BATCHES, max_batch_bytes
 from liftbridge.util.backoff import ExponentialBackoff
@@ -117,11 +115,11 @@ class RpcForwarder:
     ) -> None:
         """Serve a subscription with `local`, or relay it from the responsible server."""
 
-        async def relay(call: GrpcClientCall) -> None:
+        async def relay(call: ForwardedCall) -> None:
             with self.go_subscriptions.forwarding(request), ResponseRelay(request, call) as responses:
-                await call.send(message_frame(message.SerializeToString()), last=True)
-                await responses.receive()
-                if request.context.method == SUBSCRIBE_BATCHES and call.method == "Subscribe":
+                await _send_request(call, message)
+                await responses.wait_for_response()
+                if request.context.method == SUBSCRIBE_BATCHES and call.path != SUBSCRIBE_BATCHES:
                     await responses.stream_as_batches(max_batch_bytes(message.maxBatchBytes))
                 else:
                     await responses.stream()
@@ -158,12 +156,9 @@ class RpcForwarder:
     ) -> Response:
         """Like `unary`, for a call whose response this server needs itself."""
 
-        async def relay(call: GrpcClientCall) -> Response:
-            await call.send(message_frame(message.SerializeToString()), last=True)
-            response = response_type()
-            while received := await call.receive():  # up to the status, or the call would count as cancelled
-                response.ParseFromString(received[0])
-            return response
+        async def relay(call: ForwardedCall) -> Response:
+            await _send_request(call, message)
+            return response_type.FromString(await call.response())
 
         return await self._serve(context, None, local, relay)
 
@@ -177,10 +172,10 @@ class RpcForwarder:
     ) -> None:
         """Make one attempt at a subscription that this server reads itself, in order to serve `request`."""
 
-        async def relay(call: GrpcClientCall) -> None:
+        async def relay(call: ForwardedCall) -> None:
             with ResponseRelay(request, call) as responses:
-                await call.send(message_frame(message.SerializeToString()), last=True)
-                await responses.receive()
+                await _send_request(call, message)
+                await responses.wait_for_response()
                 await read_remote(responses)
 
         await self._serve(context, None, local, relay, waits=False)
@@ -190,7 +185,7 @@ class RpcForwarder:
         context: CallContext,
         request: RpcRequest | None,
         local: Callable[[], Awaitable[T]],
-        relay: Callable[[GrpcClientCall], Awaitable[T]],
+        relay: Callable[[ForwardedCall], Awaitable[T]],
         partition: Hashable = None,
         *,
         waits: bool = True,
@@ -248,7 +243,7 @@ class RpcForwarder:
         return min(self._election_seconds, LEADER_WAIT_FRACTION * (context.deadline - began))
 
     async def _forward(
-        self, hop: str, server: str, context: CallContext, relay: Callable[[GrpcClientCall], Awaitable[T]]
+        self, hop: str, server: str, context: CallContext, relay: Callable[[ForwardedCall], Awaitable[T]]
     ) -> T:
         if hop != server:
             # Ask the server in the middle as a client does that cannot reach the responsible one.
@@ -260,7 +255,7 @@ class RpcForwarder:
         return await self._call(hop, context, relay)
 
     async def _call(
-        self, hop: str, context: CallContext, relay: Callable[[GrpcClientCall], Awaitable[T]]
+        self, hop: str, context: CallContext, relay: Callable[[ForwardedCall], Awaitable[T]]
     ) -> T:
         async with self.upstreams.call(hop, context) as call:
             self._total += 1
@@ -308,8 +303,12 @@ def _is_temporary(error: RpcError) -> bool:
     return error.code.name == Reason.UNAVAILABLE or error.reason == Reason.NOT_LEADER
 
 
-async def _relay_unary(request: RpcRequest, message: Message, call: GrpcClientCall) -> EncodedGrpcMessages:
-    await call.send(message_frame(message.SerializeToString()), last=True)
+async def _send_request(call: ForwardedCall, message: Message) -> None:
+    await call.send_requests(message_frame(message.SerializeToString()), last=True)
+
+
+async def _relay_unary(request: RpcRequest, message: Message, call: ForwardedCall) -> EncodedGrpcMessages:
+    await _send_request(call, message)
     with ResponseRelay(request, call) as response:
         return await response.unary()
 
@@ -318,13 +317,13 @@ async def _relay_bidirectional(
     request: RpcRequest,
     first: EncodedGrpcMessages,
     later: AsyncIterator[EncodedGrpcMessages],
-    call: GrpcClientCall,
+    call: ForwardedCall,
 ) -> None:
-    await call.send(memoryview(first.data))
+    await call.send_requests(first.data)
     failure = None
     with ResponseRelay(request, call) as responses:
         # Relay later requests only after the first response. Until then, the call can be retried elsewhere.
-        await responses.receive()
+        await responses.wait_for_response()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_relay_requests, later, call)
             try:
@@ -336,8 +335,7 @@ async def _relay_bidirectional(
         raise failure
 
 
-async def _relay_requests(requests: AsyncIterator[EncodedGrpcMessages], call: GrpcClientCall) -> None:
-    with suppress(RpcError):  # the `ResponseRelay` gets the same error after the last response
-        async for frames in requests:
-            await call.send(memoryview(frames.take()))
-        await call.send(b"", last=True)
+async def _relay_requests(requests: AsyncIterator[EncodedGrpcMessages], call: ForwardedCall) -> None:
+    async for frames in requests:
+        await call.send_requests(frames.take())
+    call.end_request()

@@ -22,8 +22,8 @@ import trio
 
 from liftbridge.broker.forwarding.callers import is_go_program, is_python_client, metadata_value
 from liftbridge.broker.forwarding.errors import WrongServerError
-from liftbridge.client._connections.relays import UNREACHABLE
 from liftbridge.net.rpc import CallContext, rpc_error
+from liftbridge.protocol.names import UNREACHABLE
 from liftbridge.protocol.reasons import Reason
 
 # How long an interrupted subscription is remembered. go-liftbridge resubscribes immediately.

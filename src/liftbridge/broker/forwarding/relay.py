@@ -5,24 +5,27 @@ only for bytes that the client's connection has taken. It starts small, grows wi
 budget while the call is busy, and shrinks when little arrives. Without a reservation, a call continues more
 slowly.
 
+Whole messages are passed on in the read cycle that receives them. The call's task continues when the client
+has no room for them, when a message does not fit into the window, and when the call ends.
+
 Invariants:
 - The buffered bytes and the other server's credit together never exceed the window.
 - The client receives whole messages, even if the other server dies in the middle of one. Only a message that
   does not fit into the window is passed on in parts; a failure then resets the client's call.
 
-Tests: tests/system/clustering/test_forwarded_calls.py, tests/system/server/test_server_memory.py.
+Tests: tests/broker/forwarding/test_relay.py, tests/system/clustering/test_forwarded_calls.py,
+tests/system/server/test_server_memory.py.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Protocol
 
 from liftbridge.broker.forwarding.older_leaders import as_batches
-from liftbridge.broker.forwarding.upstreams import INITIAL_WINDOW
-from liftbridge.client._connections.connection import GrpcClientCall
-from liftbridge.native._wire import whole_messages
-from liftbridge.net.rpc import EncodedGrpcMessages, Metadata, RpcRequest
+from liftbridge.broker.forwarding.upstreams import INITIAL_WINDOW, ForwardedCall
+from liftbridge.net.rpc import EncodedGrpcMessages, Metadata, NonblockingResponseSender, RpcRequest
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 
 MAX_WINDOW = 2 * 1024 * 1024
@@ -43,18 +46,26 @@ class ResponseRelay:
     Its methods raise the RpcError of `call`.
     """
 
-    __slots__ = ("_budget", "_buffer", "_call", "_credit", "_is_busy", "_message_rest", "_request", "_window")
+    __slots__ = (
+        "_budget",
+        "_call",
+        "_credit",
+        "_failure",
+        "_is_busy",
+        "_message_rest",
+        "_request",
+        "_window",
+    )
 
-    def __init__(self, request: RpcRequest, call: GrpcClientCall) -> None:
+    def __init__(self, request: RpcRequest, call: ForwardedCall) -> None:
         self._request = request
         self._call = call
         self._budget = request.outlet.connection.budget
-        self._buffer = bytearray()
         self._window = INITIAL_WINDOW
-        self._credit = INITIAL_WINDOW  # what the other server may still send
+        self._credit = INITIAL_WINDOW  # what the other server could still send at the last `_adjust_window`
         self._message_rest = 0  # the unsent bytes of a message that is being passed on in parts
         self._is_busy = False
-        call.replenishes_window = False
+        self._failure: Exception | None = None  # raised by an outlet, outside the task
 
     def __enter__(self) -> ResponseRelay:
         return self
@@ -64,81 +75,114 @@ class ResponseRelay:
 
     async def unary(self) -> EncodedGrpcMessages:
         """Relay the only response, and return what the handler has yet to send of it."""
-        sink = self._request.outlet.send_reserved
-        while await self.receive():
-            if len(self._buffer) >= self._window:
-                await self._send_buffer(sink)
-        self._request.trailing = _own_metadata(self._call.trailing)
-        if self._message_rest or len(self._buffer) > self._request.outlet.room:
-            await self._send_buffer(sink)  # wait for the client here, while the bytes are reserved
-        return EncodedGrpcMessages(self._buffer)
+        call = self._call
+        outlet = self._request.outlet
+        while not call.ended:
+            self._adjust_window()
+            if call.waiting < self._window:
+                await call.wait()
+            else:
+                await self._send_buffered(outlet.send_reserved)
+        call.check_status()
+        self._request.trailing = _own_metadata(call.trailing)
+        if self._message_rest or call.waiting > outlet.room:
+            await self._send_buffered(outlet.send_reserved)  # wait here, while the bytes are reserved
+        return EncodedGrpcMessages(call.take(call.waiting))
+
+    async def wait_for_response(self) -> None:
+        """Wait for the first bytes of a stream of responses, or for its end."""
+        if not self._call.waiting and not self._call.ended:
+            await self._call.wait()
+        if not self._call.waiting:
+            self._call.check_status()
 
     @property
     def headers(self) -> Metadata:
         return _own_metadata(self._call.leading)
 
     async def stream(self) -> None:
-        """Relay all responses. `receive` must have been called once."""
+        """Relay all responses, after `wait_for_response`."""
         self._request.begin_response(self.headers)
-        await self.pass_to(self._request.outlet.send_reserved)
+        await self.pass_to(self._request.outlet.send_reserved, self._request.outlet)
 
-    async def pass_to(self, sink: ResponseSink) -> None:
-        """Like `stream`, but give the responses to `sink` instead of the client."""
-        await self._send_buffer(sink)
-        while await self.receive():
-            await self._send_buffer(sink)
+    async def pass_to(self, sink: ResponseSink, outlet: NonblockingResponseSender | None = None) -> None:
+        """Like `stream`, but give the responses to `outlet`, and those that it declines to `sink`.
+
+        `outlet` gets whole messages in the read cycle, never while `sink` runs. This raises its errors.
+        """
+        call = self._call
+        pass_at_once = None if outlet is None else partial(self._pass_at_once, outlet)
+        while self._failure is None:
+            self._adjust_window()
+            if await self._send_buffered(sink):
+                continue
+            if call.ended:
+                return call.check_status()
+            await call.wait(pass_at_once)
+        raise self._failure
 
     async def stream_as_batches(self, max_bytes: int) -> None:
         """Like `stream`, but convert the messages of an older leader. Each is buffered whole."""
-        self._request.begin_response(self.headers)
         pending = bytearray()
-        while self._buffer or await self.receive():
-            pending += self._buffer
-            self._buffer.clear()
-            if end := whole_messages(pending, _LARGEST_MESSAGE)[0]:
-                for frames in as_batches(memoryview(pending)[:end], max_bytes):
+
+        async def convert(data: memoryview, *, is_complete: bool) -> None:
+            nonlocal pending
+            pending += data
+            if is_complete:
+                for frames in as_batches(memoryview(pending), max_bytes):
                     await self._request.outlet.send_reserved(frames, is_complete=True)
-                pending = pending[end:]
+                pending = bytearray()
 
-    async def receive(self) -> bool:
-        """Wait for more bytes, and return False if the call has ended instead."""
-        self._replenish_window()
-        received = await self._call.receive_bytes()
-        self._credit -= len(received)
-        self._is_busy = len(received) >= _BUSY_BYTES or not self._credit
-        if self._is_busy:
-            self._window += self._budget.reserve(min(len(received), MAX_WINDOW - self._window))
-        if self._buffer:
-            self._buffer += received
+        self._request.begin_response(self.headers)
+        await self.pass_to(convert)
+
+    def _pass_at_once(self, outlet: NonblockingResponseSender) -> bool:
+        """Offer the whole messages to `outlet`, and return False if the task has to continue."""
+        call = self._call
+        if self._message_rest:
+            return False
+        if size := call.whole(_LARGEST_MESSAGE)[0]:
+            try:
+                if size > outlet.room or not outlet.send_at_once(call.peek(size)):
+                    return False
+            except Exception as error:  # it must not end the connection, which other calls share
+                self._failure = error
+                return False
+            call.take(size, size)
+        self._adjust_window()
+        return call.waiting < self._window
+
+    async def _send_buffered(self, sink: ResponseSink) -> bool:
+        """Send the whole messages, or a part of one that exceeds the window. Return False for neither."""
+        call = self._call
+        if self._message_rest:
+            size = min(self._message_rest, call.waiting)
+            self._message_rest -= size
         else:
-            self._buffer = received
-        return bool(received)
+            size, _, next_length = call.whole(_LARGEST_MESSAGE)
+            if not size and call.waiting >= self._window:
+                size = call.waiting
+                self._message_rest = PREFIX_SIZE + next_length - size
+        if size:
+            await sink(memoryview(call.take(size)), is_complete=not self._message_rest)
+        return size > 0
 
-    def _replenish_window(self) -> None:
-        """Offer the free part of the window to the other server, or return it to the budget."""
-        free = self._window - len(self._buffer) - self._credit
-        if not self._is_busy:
-            surplus = min(free, self._window - INITIAL_WINDOW)
+    def _adjust_window(self) -> None:
+        """Resize the window, and offer its free part to the other server. No sink may hold any bytes."""
+        call = self._call
+        credit = call.receive_window
+        if received := self._credit - credit:
+            self._is_busy = received >= _BUSY_BYTES or not credit
+        if self._is_busy:
+            self._window += self._budget.reserve(min(received, MAX_WINDOW - self._window))
+        free = self._window - call.waiting - credit
+        if not self._is_busy and (surplus := min(free, self._window - INITIAL_WINDOW)):
             self._budget.release(surplus)
             self._window -= surplus
             free -= surplus
-        if free >= _BUSY_BYTES or not self._credit:
-            self._call.grant_window(free)
-            self._credit += free
-
-    async def _send_buffer(self, sink: ResponseSink) -> None:
-        """Send the whole messages in the buffer, or a part of one that is too large for it."""
-        buffer = memoryview(self._buffer)
-        end = min(self._message_rest, len(buffer))
-        self._message_rest -= end
-        whole, _, next_length = whole_messages(buffer[end:], _LARGEST_MESSAGE)
-        end += whole
-        if not end and len(buffer) >= self._window:
-            end = len(buffer)
-            self._message_rest = PREFIX_SIZE + next_length - end
-        if end:
-            await sink(buffer[:end], is_complete=not self._message_rest)
-            self._buffer = self._buffer[end:]
+        if free >= _BUSY_BYTES or (free and not credit):
+            call.grant_window(free)
+        self._credit = call.receive_window
 
 
 def _own_metadata(headers: Mapping[str, str]) -> Metadata:

@@ -1,8 +1,9 @@
 """The connections on which this server forwards calls to other servers.
 
-They are ordinary client connections, opened on demand and shared by the calls of all clients. HTTP/2 gives
-each call its own window, so a client that does not read stalls only its own call. They are separate from the
-links of `broker/peers`, so that readers delay neither consensus nor replication.
+They count as client connections at the other end, are opened on demand, and are shared by the calls of all
+clients. HTTP/2 gives each call its own window, so a client that does not read stalls only its own call. They
+use the code of the links in `broker/peers` but are separate from them, so that readers delay neither
+consensus nor replication.
 
 Invariant: a connection carries calls only after the handshake of `broker/peers` has verified that the other
 end is the expected server of this cluster. Tokens and keys are therefore never sent to anyone else.
@@ -13,8 +14,8 @@ Tests: tests/system/clustering/test_forwarded_calls.py.
 from __future__ import annotations
 
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -24,21 +25,18 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding.callers import GET_KEY, forwarded_metadata
 from liftbridge.broker.peers import HandshakeError, LinkError, PeerLinkKind, link_limits
-from liftbridge.broker.peers.call_pipe import SERVICE, MessageChannel
+from liftbridge.broker.peers.call_pipe import HandshakeChannel, OutgoingPeerCall
 from liftbridge.broker.peers.handshake import LinkHandshake
+from liftbridge.broker.peers.link_connection import LinkConnection, OutgoingStream
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NoResponse
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.client._connections.connection import (
-    GrpcClientCall,
-    GrpcClientConnection,
-    open_connection,
-)
-from liftbridge.client.errors import RpcError, UnavailableError
-from liftbridge.client.options import Options
+from liftbridge.client.errors import UnavailableError
 from liftbridge.net.rpc import CallContext
-from liftbridge.protocol.names import API_SERVICE
+from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.addresses import split_address
 from liftbridge.util.containment import run_contained
 
 # Servers at this feature level or later accept the identity of a forwarded client. Earlier ones see a
@@ -54,20 +52,66 @@ MAX_CALLS = 1000
 NEXT_ADDRESS_DELAY = 0.25
 
 
+class ForwardedCall(OutgoingStream):
+    """A call whose reader controls the receive window, and takes the responses as bytes."""
+
+    __slots__ = ("_handle",)
+
+    async def send_requests(self, frames: bytes | bytearray | memoryview, *, last: bool = False) -> None:
+        """Send whole messages, or drop them if the call has ended. `check_status` then reports why."""
+        if len(frames) > self.room or not self.send_at_once(bytes(frames)):
+            with suppress(trio.ClosedResourceError):
+                await self.send_reserved(memoryview(frames), is_complete=True)
+        if last:
+            self.end_request()
+
+    def grant_window(self, size: int) -> None:
+        """Allow the other server to send `size` more bytes."""
+        if not self.ended:
+            self.receive_window += size
+            self.flow.write(http2.window_update(self.id, size))
+
+    async def wait(self, handle: Callable[[], bool] | None = None) -> None:
+        """Wait for more bytes, or for the end of an open call.
+
+        `handle` is called in the read cycle that receives bytes. If it returns True, the wait continues.
+        """
+        self._handle = handle
+        self._arrived = trio.Event()
+        self.needed = 1
+        try:
+            await self._arrived.wait()
+        finally:
+            self.needed = 0
+            self._arrived = self._handle = None
+
+    def on_data(self) -> None:
+        # The base class would renew the window, and take memory for it from the budget for requests.
+        if self.needed and (self._handle is None or not self._handle()):
+            self.wake()
+
+    def check_status(self) -> None:
+        """Raise the RpcError with which the call has ended, if any."""
+        if self.error is not None:
+            raise self.error
+
+    async def response(self) -> bytes:
+        """Wait for the end of the call, and return its only message. Raises RpcError."""
+        while not self.ended:
+            if not self.receive_window:
+                self.grant_window(INITIAL_WINDOW)
+            await self.wait()
+        self.check_status()
+        return self.take(self.waiting)[PREFIX_SIZE:]
+
+
 @dataclass(eq=False)
 class _UpstreamConnection:
-    """A verified connection, with the numbers of its open and cancelled calls."""
+    """A verified connection, with the number of its cancelled calls."""
 
-    connection: GrpcClientConnection
+    connection: LinkConnection
     key: str
-    open: int = 0
     cancelled: int = 0
-
-    @property
-    def has_room(self) -> bool:
-        connection = self.connection
-        usable = connection.lost is None and not connection.draining and connection.has_room(lasting=True)
-        return usable and self.open + self.cancelled < MAX_CALLS
 
 
 class UpstreamConnectionPool:
@@ -80,15 +124,7 @@ class UpstreamConnectionPool:
         self._state = services[ClusterService].controller.state
         self._secret = (services.config.clustering.secret or "").encode()
         self._tls = services[AccessControlService].peer_tls
-        # The client's keepalive pings end at this server. This server therefore sends its own pings upstream,
-        # to detect an unresponsive leader on the client's behalf.
-        timeouts = self._cluster.timeouts
-        self._options = Options(
-            connect_timeout=link_limits.CONNECT_SECONDS,
-            keepalive_interval=timeouts.link_silence,
-            keepalive_timeout=timeouts.session,
-            stream_window=INITIAL_WINDOW,
-        )
+        self._read_cycle = services.read_cycle
         self._open: dict[str, list[_UpstreamConnection]] = {}
         self._connecting: dict[str, CoalescedCall[None]] = {}
 
@@ -102,22 +138,19 @@ class UpstreamConnectionPool:
         return broker is not None and broker.feature_level >= FORWARDING_LEVEL
 
     @asynccontextmanager
-    async def call(self, server: str, context: CallContext) -> AsyncIterator[GrpcClientCall]:
+    async def call(self, server: str, context: CallContext) -> AsyncIterator[ForwardedCall]:
         """Open a client's call at another server, and cancel it when the block exits. Raises RpcError."""
         while (upstream := self._with_room(server)) is None:
             await self._connecting.setdefault(server, CoalescedCall(partial(self._connect, server))).ask()
         timeout = context.deadline - trio.current_time() if context.has_deadline else None
-        method = context.method.removeprefix(API_SERVICE)
         metadata = forwarded_metadata(context, upstream.key)
-        upstream.open += 1
+        call = upstream.connection.call(ForwardedCall, context.method, metadata, timeout)
         try:
-            with await upstream.connection.call(method, timeout, metadata) as call:
-                try:
-                    yield call
-                finally:
-                    upstream.cancelled += not call.trailing
+            yield call
         finally:
-            upstream.open -= 1
+            upstream.connection.cancel(call)
+            call.release()
+            upstream.cancelled += not call.trailing
             if upstream.cancelled >= MAX_CALLS // 2:
                 upstream.connection.retire()
 
@@ -127,7 +160,7 @@ class UpstreamConnectionPool:
                 # The connection was opened before this server learned that the other one was upgraded, so it
                 # lacks the key that is needed to forward a client's identity.
                 upstream.connection.retire()
-            elif upstream.has_room:
+            elif upstream.connection.has_room(MAX_CALLS - upstream.cancelled):
                 return upstream
         return None
 
@@ -140,11 +173,11 @@ class UpstreamConnectionPool:
         async def attempt(address: str, failed: trio.Event) -> None:
             try:
                 upstream = await self._dial(server, address)
-            except (RpcError, LinkError, HandshakeError, ValueError) as error:
-                problems[address] = error.message if isinstance(error, RpcError) else str(error)
+            except (LinkError, HandshakeError, ValueError) as error:
+                problems[address] = str(error)
                 failed.set()
                 return
-            alive = (each for each in self._open.get(server, ()) if each.connection.lost is None)
+            alive = (each for each in self._open.get(server, ()) if each.connection.error is None)
             self._open[server] = [*alive, upstream]
             attempts.cancel_scope.cancel()
 
@@ -171,11 +204,16 @@ class UpstreamConnectionPool:
         return [address for address in own if address not in shared] or own
 
     async def _dial(self, server: str, address: str) -> _UpstreamConnection:
-        connection = await open_connection(address, self._tls, self._options)
-        self._tasks.start_soon(run_contained, "forwarding", connection.run, f"server {server}")
+        endpoint = split_address(address)
+        connection = await LinkConnection.connect(
+            *endpoint, self._tls, self._read_cycle, window=INITIAL_WINDOW
+        )
+        self._tasks.start_soon(
+            run_contained, "forwarding", partial(self._run, connection), f"server {server}"
+        )
         try:
             with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
-                await self._verify(server, connection)
+                await self._verify(server, endpoint, connection)
                 # The server's forwarding key changes when it restarts. Fetch it after connecting, so that an
                 # open connection never has a stale key.
                 return _UpstreamConnection(connection, await self._key_of(server))
@@ -191,32 +229,31 @@ class UpstreamConnectionPool:
             raise LinkError(key.reason)
         return key
 
-    async def _verify(self, server: str, connection: GrpcClientConnection) -> None:
+    async def _verify(self, server: str, endpoint: tuple[str, int], connection: LinkConnection) -> None:
         await connection.ready()
-        with await connection.call(f"/{SERVICE}/{PeerLinkKind.CLUSTER.value}") as call:
-            messages = MessageChannel(_ClientCallPipe(call))
-            other = await LinkHandshake(messages, PeerLinkKind.CLUSTER, None, self._secret).connect(server, 0)
+        call = OutgoingPeerCall(endpoint, connection, PeerLinkKind.CLUSTER)
+        handshake = LinkHandshake(HandshakeChannel(call), PeerLinkKind.CLUSTER, None, self._secret)
+        other = await handshake.connect(server, 0)
+        connection.cancel(call.stream)
         if other is None or other.cluster_id != self._data.cluster_id:
             raise LinkError(f"the server at {connection.address} does not belong to this cluster")
 
+    async def _run(self, connection: LinkConnection) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_alive, connection)
+            await connection.run()
+            nursery.cancel_scope.cancel()
 
-class _ClientCallPipe:
-    """Lets a handshake run on a connection that has the client's HTTP/2 code."""
-
-    def __init__(self, call: GrpcClientCall) -> None:
-        self._call = call
-
-    async def receive(self) -> list[bytes]:
-        try:
-            messages = await self._call.receive()
-        except RpcError as error:
-            raise LinkError(error.message) from error
-        if not messages:
-            raise LinkError("the gRPC call ended because the other server closed it")
-        return messages
-
-    async def send(self, data: bytes) -> None:
-        try:
-            await self._call.send(data)
-        except RpcError as error:
-            raise LinkError(error.message) from error
+    async def _keep_alive(self, connection: LinkConnection) -> None:
+        """Detect an unresponsive server on behalf of the clients, whose own pings end at this one."""
+        timeouts = self._cluster.timeouts
+        tick = timeouts.link_silence / 2
+        # Silence is counted in ticks, because this server cannot read while its own event loop is blocked.
+        silence = tick
+        while silence < timeouts.link_silence + timeouts.session:
+            if silence >= timeouts.link_silence:
+                connection.ping()
+            last_received = connection.last_received
+            await trio.sleep(tick)
+            silence = silence + tick if connection.last_received == last_received else tick
+        connection.close("the server does not answer any more")

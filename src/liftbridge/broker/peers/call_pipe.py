@@ -8,37 +8,42 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import Generic, Protocol, TypeVar
 
 import trio
 
+from liftbridge.client.errors import StatusCode
 from liftbridge.native._wire import MessageIntake
 from liftbridge.net.rpc import Http2MessageStream, RpcFailedError
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.grpc_messages import message_frame, split_messages
 
 from . import link_limits
-from .link_connection import LinkConnection
+from .link_connection import LinkConnection, OutgoingStream
 from .model import HandshakeError, LinkError, PeerLinkKind
 
 SERVICE = "liftbridge.Peers"
 
+_CLOSED = "the gRPC call ended because the other server closed it"
+_MAX_MESSAGE = {
+    PeerLinkKind.CONTROL: link_limits.MAX_PIECE + 1,
+    PeerLinkKind.DATA: link_limits.MAX_PAYLOAD_BYTES,
+    PeerLinkKind.PUBLISH: link_limits.MAX_PAYLOAD_BYTES,
+    PeerLinkKind.CLUSTER: link_limits.MAX_HANDSHAKE_BYTES,
+}
+_REFUSALS = (
+    StatusCode.UNAUTHENTICATED,
+    StatusCode.FAILED_PRECONDITION,
+    StatusCode.ALREADY_EXISTS,
+    StatusCode.INVALID_ARGUMENT,
+    StatusCode.RESOURCE_EXHAUSTED,
+    StatusCode.UNIMPLEMENTED,
+)
 
-class MessagePipe(Protocol):
-    """What a handshake needs of a call. Both methods raise LinkError."""
 
-    async def receive(self) -> list[bytes]: ...
-
-    async def send(self, data: bytes) -> None: ...
-
-
-Pipe = TypeVar("Pipe", bound=MessagePipe, covariant=True)
-
-
-class MessageChannel(Generic[Pipe]):
+class HandshakeChannel:
     """A wrapper that sends and receives one message at a time on a call, for the link handshake."""
 
-    def __init__(self, pipe: Pipe) -> None:
+    def __init__(self, pipe: PeerCall) -> None:
         self._pipe = pipe
         self._inbox: list[bytes] = []
 
@@ -52,7 +57,7 @@ class MessageChannel(Generic[Pipe]):
         """Send a message. Raises LinkError."""
         await self._pipe.send(message_frame(message))
 
-    def end(self) -> tuple[Pipe, list[bytes]]:
+    def end(self) -> tuple[PeerCall, list[bytes]]:
         """Return the underlying call, and any messages that arrived after the last handshake message."""
         return self._pipe, self._inbox
 
@@ -103,24 +108,22 @@ class PeerCall:
         except trio.ClosedResourceError as error:
             raise self._error() from error
 
-    def _error(self, text: str = "the gRPC call ended because the other server closed it") -> LinkError:
+    def _error(self, text: str = _CLOSED) -> LinkError:
         return LinkError(text)
 
 
 class OutgoingPeerCall(PeerCall):
-    """The connecting server's end of a call to the server at `address`."""
+    """The connecting server's end of a call, which this begins on a `connection` to `address`."""
 
-    def __init__(self, address: tuple[str, int], connection: LinkConnection) -> None:
-        super().__init__(connection.stream)
+    def __init__(self, address: tuple[str, int], connection: LinkConnection, purpose: PeerLinkKind) -> None:
         self.address = address
-        self._connection = connection
+        self.stream = connection.call(OutgoingStream, f"/{SERVICE}/{purpose.value}", {})
+        self.stream.max_message = _MAX_MESSAGE[purpose]
+        super().__init__(self.stream)
 
-    def _error(self, text: str = "") -> LinkError:
-        cause = self._connection.error
-        return LinkError(str(cause or text), refused=isinstance(cause, LinkError) and cause.refused)
-
-
-HandshakeChannel = MessageChannel[PeerCall]
+    def _error(self, text: str = _CLOSED) -> LinkError:
+        cause = self.stream.error
+        return LinkError(text) if cause is None else LinkError(cause.message, refused=cause.code in _REFUSALS)
 
 
 async def dial(
@@ -134,17 +137,21 @@ async def dial(
 
     Raises LinkError and HandshakeError, including those from `work`.
     """
-    connection = await LinkConnection.connect(*address, tls, purpose, read_cycle)
+    # A small buffer lets urgent control messages pass large ones.
+    write_buffer = 4 * link_limits.MAX_PIECE if purpose is PeerLinkKind.CONTROL else link_limits.MIB
+    connection = await LinkConnection.connect(
+        *address, tls, read_cycle, window=4 * link_limits.MIB, write_buffer=write_buffer
+    )
     failed: Exception | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(connection.run)
         try:
             with trio.move_on_after(link_limits.HANDSHAKE_SECONDS) as scope:
-                await connection.call(f"/{SERVICE}/{purpose.value}")
+                await connection.ready()
             if scope.cancelled_caught:
                 failed = LinkError(f"{connection.address} accepts connections but does not answer")
             else:
-                await work(OutgoingPeerCall(address, connection))
+                await work(OutgoingPeerCall(address, connection, purpose))
         except (LinkError, HandshakeError) as error:
             failed = error  # re-raised below, so that the nursery does not wrap it in an ExceptionGroup
         nursery.cancel_scope.cancel()

@@ -35,7 +35,7 @@ from liftbridge.broker.datadir.revision import DataDirRevisionStore
 from liftbridge.proto import internal_pb2
 
 from . import link_limits
-from .call_pipe import MessageChannel, MessagePipe
+from .call_pipe import HandshakeChannel
 from .model import LEVEL, HandshakeError, LinkRefusalReason, PeerLinkKind, ServerIdentity
 
 VERSION = 1
@@ -62,7 +62,7 @@ class LinkHandshake:
 
     def __init__(
         self,
-        messages: MessageChannel[MessagePipe],
+        messages: HandshakeChannel,
         purpose: PeerLinkKind,
         own: ServerIdentity | None,
         secret: bytes,

@@ -1,9 +1,11 @@
-"""An outgoing connection to another server, which carries one gRPC call for as long as its link lasts.
+"""An outgoing connection to another server, which carries the call of one link, or forwarded calls.
 
-It has the same HTTP/2 reader, flow control and stream as the accepting end (`net/rpc`), so only the rare
+It has the same HTTP/2 reader, flow control and streams as the accepting end (`net/rpc`), so only the rare
 frames reach this module.
 
-Invariant: whatever ends the connection also ends its stream, after the messages that have arrived.
+Invariants:
+- Whatever ends the connection also ends its calls, after the messages that have arrived.
+- The connection's window is renewed as data arrives, so a call that is not read delays no other.
 """
 
 from __future__ import annotations
@@ -11,86 +13,120 @@ from __future__ import annotations
 import ssl
 from collections.abc import Mapping
 from contextlib import ExitStack
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 import trio
 
 from liftbridge.client._connections import header_blocks, socket_errors
-from liftbridge.client.errors import StatusCode
+from liftbridge.client.errors import RpcError, UnavailableError
 from liftbridge.native._wire import ConnectionFlowControl, Http2FrameReader, SharedBufferBudget
 from liftbridge.net.rpc import Http2MessageStream, RpcLimits
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.protocol import http2
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.addresses import address_text
 
 from . import link_limits
-from .model import HandshakeError, LinkError, LinkRefusalReason, PeerLinkKind
+from .model import HandshakeError, LinkError, LinkRefusalReason
 
-_STREAM_ID = 1
-_LIMITS = RpcLimits(stream_window=4 * link_limits.MIB, max_frame_size=64 * link_limits.KIB)
-_MAX_MESSAGE = {
-    PeerLinkKind.CONTROL: link_limits.MAX_PIECE + 1,
-    PeerLinkKind.DATA: link_limits.MAX_PAYLOAD_BYTES,
-    PeerLinkKind.PUBLISH: link_limits.MAX_PAYLOAD_BYTES,
-    PeerLinkKind.CLUSTER: link_limits.MAX_HANDSHAKE_BYTES,
+_LIMITS = RpcLimits(max_frame_size=64 * link_limits.KIB)
+_REASON_OF_RESET: dict[int, Reason] = {
+    Http2ErrorCode.REFUSED_STREAM: Reason.UNAVAILABLE,
+    Http2ErrorCode.CANCEL: Reason.CANCELLED,
 }
-_REFUSALS = (
-    StatusCode.UNAUTHENTICATED,
-    StatusCode.FAILED_PRECONDITION,
-    StatusCode.ALREADY_EXISTS,
-    StatusCode.INVALID_ARGUMENT,
-    StatusCode.RESOURCE_EXHAUSTED,
-    StatusCode.UNIMPLEMENTED,
-)
+
+
+class OutgoingStream(Http2MessageStream):
+    """The caller's end of a call.
+
+    Attributes:
+        leading, trailing: the headers and trailers of the response, which are empty until they arrive.
+        error: why the call has ended, unless it is open or has ended with OK.
+    """
+
+    __slots__ = ("_is_request_ended", "error", "leading", "path", "trailing")
+
+    def __init__(
+        self, flow: ConnectionFlowControl, stream_id: int, connection: LinkConnection, path: str
+    ) -> None:
+        super().__init__(flow, stream_id, connection)
+        self.path = path
+        self.responding = True  # `LinkConnection.call` sends the headers
+        self.leading: Mapping[str, str] = {}
+        self.trailing: Mapping[str, str] = {}
+        self.error: RpcError | None = None
+        self._is_request_ended = False
+
+    def end_request(self) -> None:
+        """Tell the other server that no more requests follow."""
+        if not self._is_request_ended and not self.finished:
+            self._is_request_ended = True
+            self.flow.write(http2.frame(http2.DATA, http2.END_STREAM, self.id, b""))
+
+
+Stream = TypeVar("Stream", bound=OutgoingStream)
 
 
 class LinkConnection:
-    """The connecting end of an HTTP/2 connection with one call. Create it with `connect`, and call `run`.
+    """The connecting end of an HTTP/2 connection. Create it with `connect`, call `run`, and wait for `ready`.
 
     Attributes:
-        stream: the stream of the call, which may be used after `call` has returned.
-        error: why the call has ended, or None.
+        error: why the connection has ended, or None.
         last_received: when the last byte arrived, on Trio's clock.
     """
 
-    def __init__(self, transport: SocketConnection, address: str, kind: PeerLinkKind) -> None:
+    def __init__(self, transport: SocketConnection, address: str, window: int, write_buffer: int) -> None:
         self.address = address
         self.read_cycle = transport.read_cycle
         self.error: LinkError | HandshakeError | None = None
         self._transport = transport
         self._now = trio.lowlevel.current_clock().current_time
         self.last_received = self._now()
-        streams: dict[int, Http2MessageStream] = {}
-        self._frames = Http2FrameReader(streams, _LIMITS.max_frame_size, _LIMITS.connection_window, _too_long)
-        # A small buffer lets urgent control messages pass large ones.
-        write_buffer = 4 * link_limits.MAX_PIECE if kind is PeerLinkKind.CONTROL else _LIMITS.write_buffer
+        self._streams: dict[int, OutgoingStream] = {}
+        self._frames = Http2FrameReader(
+            self._streams, _LIMITS.max_frame_size, _LIMITS.connection_window, _too_long
+        )
         self._flow = ConnectionFlowControl(
             transport.output,
             self._frames,
             SharedBufferBudget(_LIMITS.max_held, _LIMITS.max_unsent, write_buffer),
             send_window=http2.DEFAULT_WINDOW,
             frame_size=http2.DEFAULT_FRAME_SIZE,
-            max_partial_bytes=_LIMITS.max_held,  # neither limit can be reached with one call
+            max_partial_bytes=_LIMITS.max_held,  # only links reserve memory, and one reaches neither limit
             on_probe_delayed=lambda: self._flow.answer_probe(),
         )
-        self.stream = streams[_STREAM_ID] = Http2MessageStream(self._flow, _STREAM_ID, self)
-        self.stream.open_windows(http2.DEFAULT_WINDOW, _LIMITS.stream_window)
-        self.stream.max_message = _MAX_MESSAGE[kind]
-        self.stream.responding = True  # `call` sends the headers
-        self._initial_window = http2.DEFAULT_WINDOW  # as the other end has set it
+        scheme = "http" if transport.session is None else "https"
+        self._head = header_blocks.NO_TABLE + _literals(
+            {":method": "POST", ":scheme": scheme, ":authority": address}
+        )
+        self._next_id = 1
+        self._receive_window = window
+        self._send_window = http2.DEFAULT_WINDOW  # of a new call, as the other end has set it
+        self._max_calls = http2.MAX_STREAM_ID
         self._decoder = header_blocks.HeaderBlockDecoder(_LIMITS.max_header_list_size)
         self._block = bytearray()  # the header block that is arriving
         self._block_ends_call = False
-        self._head: Mapping[str, str] | None = None
         self._is_ready = False  # whether the other end's SETTINGS have arrived
         self._changed = trio.lowlevel.ParkingLot()  # for them, and for room to send
+        self._retired_because = ""
+        self._reading = trio.CancelScope()
 
     @classmethod
     async def connect(
-        cls, host: str, port: int, tls: ssl.SSLContext | None, kind: PeerLinkKind, read_cycle: ReadCycle
+        cls,
+        host: str,
+        port: int,
+        tls: ssl.SSLContext | None,
+        read_cycle: ReadCycle,
+        *,
+        window: int,
+        write_buffer: int = _LIMITS.write_buffer,
     ) -> LinkConnection:
-        """Connect to a server. Raises LinkError and HandshakeError."""
+        """Connect to a server. Each call begins with the receive window `window`.
+
+        Raises LinkError and HandshakeError.
+        """
         address = address_text((host, port))
         failed = f"cannot connect to {address}"
         try:
@@ -107,45 +143,86 @@ class LinkConnection:
         except (OSError, ValueError) as error:  # ValueError: an invalid host name
             failure = _tls_error if socket_errors.is_tls(error) else LinkError
             raise failure(f"{failed}: {socket_errors.words(error)}") from error
-        return cls(transport, address, kind)
+        return cls(transport, address, window, write_buffer)
 
     async def run(self) -> None:
-        """Read until the connection is lost, and close it then or on cancellation."""
-        closed = f"the connection to {self.address} is closed"
+        """Read until the connection ends, and close the socket then or on cancellation."""
         self._transport.output.write(
             http2.PREFACE
             + http2.settings(
                 {
                     http2.SETTINGS_ENABLE_PUSH: 0,
                     http2.SETTINGS_MAX_FRAME_SIZE: _LIMITS.max_frame_size,
-                    http2.SETTINGS_INITIAL_WINDOW_SIZE: _LIMITS.stream_window,
+                    http2.SETTINGS_INITIAL_WINDOW_SIZE: self._receive_window,
                 }
             )
             + http2.window_update(0, _LIMITS.connection_window - http2.DEFAULT_WINDOW)
         )
         try:
-            await self._transport.read(self._on_received)
+            with self._reading:
+                await self._transport.read(self._on_received)
         except OSError as error:
             # With TLS 1.3, a refusal of this server's certificate arrives only after the handshake.
-            kind = _tls_error if socket_errors.is_tls(error) and not self._is_ready else LinkError
-            self._end(kind(f"{closed}: {socket_errors.words(error)}"))
+            self.close(socket_errors.words(error), is_tls=socket_errors.is_tls(error) and not self._is_ready)
         except (Http2ConnectionFailure, Http2StreamFailure) as failure:
-            self._end(LinkError(f"{closed}: the server has violated HTTP/2: {failure}"))
+            self.close(f"the server has violated HTTP/2: {failure}")
         finally:
-            self._end(LinkError(f"{closed}: the server has closed it"))
+            self.close("the server has closed it")
             self._transport.close()
 
-    async def call(self, path: str) -> None:
-        """Wait for the settings of the other end, and begin the call. Raises LinkError and HandshakeError."""
+    async def ready(self) -> None:
+        """Wait for the settings of the other end. Raises LinkError and HandshakeError."""
         while not self._is_ready and self.error is None:
             await self._changed.park()
         if self.error is not None:
             raise self.error
-        scheme = "http" if self._transport.session is None else "https"
-        head = {":method": "POST", ":scheme": scheme, ":authority": self.address}
-        literals = b"".join(http2.literal(name, value) for name, value in head.items())
-        block = header_blocks.NO_TABLE + literals + header_blocks.method_headers(path, None)
-        self._flow.write(http2.frame(http2.HEADERS, http2.END_HEADERS, _STREAM_ID, block))
+
+    def close(self, reason: str, *, is_tls: bool = False) -> None:
+        """End the connection, and its calls with UNAVAILABLE. No effect after its end."""
+        if self.error is None:
+            text = f"the connection to {self.address} is closed: {reason}"
+            self.error = _tls_error(text) if is_tls else LinkError(text)
+            for stream in list(self._streams.values()):
+                self._end_call(stream, UnavailableError.of(Reason.UNAVAILABLE, str(self.error)))
+            self._changed.unpark_all()
+            self._reading.cancel()
+
+    def retire(self, reason: str = "another one has replaced it") -> None:
+        """Begin no more calls, and close the connection after the last one."""
+        self._retired_because = reason
+        if not self._streams:
+            self.close(reason)
+
+    def ping(self) -> None:
+        """Ask for a sign of life, which shows in `last_received`."""
+        self._transport.output.write_urgent(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
+
+    # Calls.
+
+    def has_room(self, max_calls: int) -> bool:
+        """Return whether the connection takes a new call, and has fewer than `max_calls` open ones."""
+        # One is left spare, because the other end counts a call until its handler has returned.
+        limit = min(max_calls, max(self._max_calls - 1, 1))
+        return self.error is None and not self._retired_because and len(self._streams) < limit
+
+    def call(
+        self, kind: type[Stream], path: str, metadata: Mapping[str, str], timeout: float | None = None
+    ) -> Stream:
+        """Begin a call on an open connection. The caller enforces `timeout`, which is only announced."""
+        stream = self._streams[self._next_id] = kind(self._flow, self._next_id, self, path)
+        stream.open_windows(self._send_window, self._receive_window)
+        block = self._head + header_blocks.method_headers(path, timeout) + _literals(metadata)
+        self._flow.write(http2.frame(http2.HEADERS, http2.END_HEADERS, stream.id, block))
+        self._next_id += 2
+        if self._next_id > http2.MAX_STREAM_ID:
+            self.retire()
+        return stream
+
+    def cancel(self, stream: OutgoingStream) -> None:
+        """Give a call up, so that the other server stops working on it. No effect after its end."""
+        if not stream.ended:
+            self._flow.write(http2.rst_stream(stream.id, Http2ErrorCode.CANCEL))
+            self._end_call(stream, RpcError.of(Reason.CANCELLED, "the call was cancelled"))
 
     async def wait_for_room(self) -> None:
         self._transport.output.when_sent(self.pass_room_on)
@@ -154,13 +231,17 @@ class LinkConnection:
     def pass_room_on(self) -> None:
         self._changed.unpark_all()
 
-    def _end(self, error: LinkError | HandshakeError) -> None:
-        if self.error is None:
-            self.error = error
-            self.stream.finished = True
-            self.stream.feed_end()
-            self.stream.wake_sender()
-            self._changed.unpark_all()
+    def _end_call(self, stream: OutgoingStream, error: RpcError | None) -> None:
+        del self._streams[stream.id]
+        stream.error = error
+        stream.finished = True
+        stream.feed_end()
+        stream.wake_sender()
+        self._changed.unpark_all()
+        if self._retired_because and not self._streams:
+            self.close(self._retired_because)
+
+    # Frames.
 
     def _on_received(self, data: memoryview) -> bool:
         self.last_received = self._now()
@@ -174,26 +255,29 @@ class LinkConnection:
                     )
                 if stream_id == 0:
                     self._on_connection_frame(kind, flags, payload)
-                elif stream_id == _STREAM_ID and self.error is None:
-                    self._on_stream_frame(kind, flags, payload)
+                elif kind in (http2.HEADERS, http2.CONTINUATION):
+                    self._on_header_frame(kind, flags, stream_id, payload)
+                else:
+                    self._on_stream_frame(kind, flags, stream_id, payload)
         return self.error is None
 
     def _check_protocol(self, start: bytes) -> None:
-        closed = f"the connection to {self.address} is closed"
         if socket_errors.is_alert(start):
-            self._end(_tls_error(f"{closed}: {socket_errors.ONLY_TLS}"))
+            self.close(socket_errors.ONLY_TLS, is_tls=True)
         elif other := socket_errors.other_protocol(start):
-            self._end(LinkError(f"{closed}: {other}"))
+            self.close(other)
 
     def _on_connection_frame(self, kind: int, flags: int, payload: http2.Buffer) -> None:
-        """Ignore GOAWAY, because the call may continue after it, and ends with the connection otherwise."""
         if kind == http2.SETTINGS and not flags & http2.ACK:
             for name, value in http2.parse_settings(payload):
                 if name == http2.SETTINGS_MAX_FRAME_SIZE:
                     self._flow.frame_size = value
                 elif name == http2.SETTINGS_INITIAL_WINDOW_SIZE:
-                    self.stream.grow_window(value - self._initial_window)
-                    self._initial_window = value
+                    for stream in self._streams.values():
+                        stream.grow_window(value - self._send_window)
+                    self._send_window = value
+                elif name == http2.SETTINGS_MAX_CONCURRENT_STREAMS:
+                    self._max_calls = value
             self._transport.output.write(http2.SETTINGS_ACK)
             self._is_ready = True
             self._changed.unpark_all()
@@ -202,42 +286,59 @@ class LinkConnection:
         elif kind == http2.WINDOW_UPDATE:
             self._flow.send_window += _increment(payload)
             self._changed.unpark_all()
+        elif kind == http2.GOAWAY:
+            last_accepted = http2.parse_uint32(payload[:4], "GOAWAY") & http2.MAX_STREAM_ID
+            reason = bytes(payload[8:]).decode("utf-8", "replace") or "no reason given"
+            self.retire(reason)
+            for stream in [each for each in self._streams.values() if each.id > last_accepted]:
+                text = f"{self.address} takes no calls: {reason}"
+                self._end_call(stream, UnavailableError.of(Reason.UNAVAILABLE, text))
 
-    def _on_stream_frame(self, kind: int, flags: int, payload: http2.Buffer) -> None:
-        if kind == http2.WINDOW_UPDATE:
-            self.stream.grow_window(_increment(payload))
-        elif kind == http2.DATA:
+    def _on_stream_frame(self, kind: int, flags: int, stream_id: int, payload: http2.Buffer) -> None:
+        if kind == http2.DATA:
             self._frames.window -= len(payload)
-            self.stream.feed(bytes(http2.without_padding(flags, payload)), len(payload))
+        if (stream := self._streams.get(stream_id)) is None:
+            return  # the call was cancelled
+        if kind == http2.WINDOW_UPDATE:
+            stream.grow_window(_increment(payload))
+        elif kind == http2.DATA:
+            stream.feed(bytes(http2.without_padding(flags, payload)), len(payload))
             if flags & http2.END_STREAM:
-                self._end_call({})
+                self._on_status(stream)
         elif kind == http2.RST_STREAM:
             code = http2.parse_uint32(payload, "RST_STREAM")
-            self._end(LinkError(f"{self.address} has reset the call with the HTTP/2 error {code}"))
-        elif kind == http2.HEADERS:
-            self._block_ends_call = bool(flags & http2.END_STREAM)
-            self._on_block(flags, http2.header_block_fragment(flags, _STREAM_ID, payload)[0])
-        elif kind == http2.CONTINUATION:
-            self._on_block(flags, payload)
+            text = f"{self.address} has reset the call with the HTTP/2 error {code}"
+            self._end_call(stream, RpcError.of(_REASON_OF_RESET.get(code, Reason.INTERNAL), text))
 
-    def _on_block(self, flags: int, fragment: http2.Buffer) -> None:
+    def _on_header_frame(self, kind: int, flags: int, stream_id: int, fragment: http2.Buffer) -> None:
+        if kind == http2.HEADERS:
+            self._block_ends_call = bool(flags & http2.END_STREAM)
+            fragment = http2.header_block_fragment(flags, stream_id, fragment)[0]
         self._block += fragment
         if len(self._block) > 4 * _LIMITS.max_header_list_size:
             raise Http2ConnectionFailure(Http2ErrorCode.ENHANCE_YOUR_CALM, "a header block is too large")
         self._frames.in_header_block = not flags & http2.END_HEADERS
-        if flags & http2.END_HEADERS:
-            headers = self._decoder.decode(bytes(self._block))
-            self._block.clear()
-            self._head = headers if self._head is None else self._head
-            if self._block_ends_call or not header_blocks.is_grpc(self._head):
-                self._end_call(headers)
-
-    def _end_call(self, trailers: Mapping[str, str]) -> None:
-        error = header_blocks.status_error(self._head or {}, trailers, streaming=True)
-        if error is None:
-            self._end(LinkError("the gRPC call ended because the other server closed it"))
+        if self._frames.in_header_block:
+            return
+        # Decode the block even for a cancelled call, to keep the HPACK table in sync.
+        headers = self._decoder.decode(bytes(self._block))
+        self._block.clear()
+        if (stream := self._streams.get(stream_id)) is None:
+            return
+        if self._block_ends_call or not header_blocks.is_grpc(headers):
+            stream.trailing = headers
+            self._on_status(stream)
         else:
-            self._end(LinkError(error.message, refused=error.code in _REFUSALS))
+            stream.leading = headers
+
+    def _on_status(self, stream: OutgoingStream) -> None:
+        stream.end_request()  # or a proxy would still count the call
+        head = stream.leading or stream.trailing
+        self._end_call(stream, header_blocks.status_error(head, stream.trailing, streaming=True))
+
+
+def _literals(headers: Mapping[str, str]) -> bytes:
+    return b"".join(http2.literal(name, value) for name, value in headers.items())
 
 
 def _increment(payload: http2.Buffer) -> int:

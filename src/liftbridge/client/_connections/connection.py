@@ -76,6 +76,7 @@ from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.protocol.heartbeats import HEARTBEAT, HEARTBEAT_HEADER, heartbeat_header, heartbeat_interval
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
 from liftbridge.protocol.names import DELAYS_HEADER, QUEUE_SERVICE, SUBSCRIBE_METHODS
+from liftbridge.util.addresses import split_address
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
@@ -127,7 +128,6 @@ class GrpcClientCall:
         "max_silence",
         "method",
         "on_messages",
-        "replenishes_window",
         "send_window",
         "silence",
         "token",
@@ -151,8 +151,6 @@ class GrpcClientCall:
         self._inbound = bytearray()
         self._precredited = 0  # bytes of `_inbound` for which the window is already replenished
         self._window_owed = 0
-        self.replenishes_window = True
-        """Whether reading replenishes the flow control window. If not, the reader calls `grant_window`."""
         self.on_messages: Callable[[list[bytes]], bool] | None = None
         """An optional callback that handles small batches of messages inline while `receive` is waiting. It
         may run outside a task, and returns False to leave the messages to `receive`."""
@@ -265,8 +263,6 @@ class GrpcClientCall:
     @property
     def is_backlogged(self) -> bool:
         """Whether the reader is so far behind that flow control may hold the server back."""
-        if not self.replenishes_window:
-            return not self._needed
         return (len(self._inbound) - self._precredited) * 2 > self._connection.options.stream_window
 
     def _wake(self) -> None:
@@ -442,7 +438,7 @@ class GrpcClientCall:
 
     def _replenish_window(self, size: int) -> None:
         self._window_owed += size
-        if self._window_owed * 4 >= self._connection.options.stream_window and self.replenishes_window:
+        if self._window_owed * 4 >= self._connection.options.stream_window:
             self.grant_window(self._window_owed)
             self._window_owed = 0
 
@@ -1083,12 +1079,3 @@ def _malformed(text: str) -> RpcError:
 
 def scheme_of(tls: ssl.SSLContext | None) -> str:
     return "http" if tls is None else "https"
-
-
-def split_address(address: str) -> tuple[str, int]:
-    """Split "host:port", with IPv6 addresses in brackets. Raises ValueError for any other form."""
-    host, _, port = address.rpartition(":")
-    host = host.removeprefix("[").removesuffix("]")
-    if not host or "/" in host or not port.isdecimal() or not 0 < int(port) < 65536:
-        raise ValueError(f"the address {address!r} is not of the form host:port")
-    return host, int(port)

@@ -21,9 +21,7 @@ import anyio
 from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.pool import ConnectionPool
 from liftbridge.client.errors import LiftbridgeError
-
-UNREACHABLE = "liftbridge-unreachable"
-"""The request header with the id of the server that the client cannot reach."""
+from liftbridge.protocol.names import UNREACHABLE
 
 _DIRECT_CONNECT_TIMEOUT = 2.0  # seconds for which a call waits for a direct connection
 

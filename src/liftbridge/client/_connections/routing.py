@@ -24,7 +24,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 import anyio
 
 from liftbridge.client._connections.addresses import AddressRotation
-from liftbridge.client._connections.connection import NO_METADATA, GrpcClientConnection, split_address
+from liftbridge.client._connections.connection import NO_METADATA, GrpcClientConnection
 from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._connections.leaders import LeaderConnectionCache
 from liftbridge.client._connections.pool import ConnectionPool
@@ -48,6 +48,7 @@ from liftbridge.client.values import Broker, Metadata, PartitionInfo, StreamInfo
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.names import CURSORS_STREAM
+from liftbridge.util.addresses import split_address
 from liftbridge.util.user_text import composition_hint
 
 _NUMBERS_RECHECK_INTERVAL = 1.0
