@@ -13,7 +13,7 @@ from liftbridge.client.errors import RpcError, StatusCode
 from liftbridge.net.rpc import RawGrpcService, RpcLimits, RpcServer, rpc_error
 from liftbridge.net.rpc.budget import BufferBudget
 from liftbridge.net.sockets import ReadCycle
-from liftbridge.protocol.grpc_messages import message_frame, split_messages
+from liftbridge.protocol.grpc_messages import PREFIX, message_frame, split_messages
 from liftbridge.protocol.reasons import Reason
 
 HOST = "127.0.0.1"
@@ -171,6 +171,20 @@ async def test_large_message_is_passed_in_parts_only_without_a_reservation(max_u
         assert ("part" not in reader.paths) == is_whole
         await deliver(commands, reader, SMALL)
         assert reader.paths[-1] == "outlet"
+
+
+async def test_compressed_messages_pass_whole_and_unchanged():
+    compressed = PREFIX.pack(1, 600) + bytes(600)
+    whole = compressed + SMALL + compressed * 2
+    async with connected(max_unsent=1) as upstream:
+        _, commands = await upstream.relay(reader := Reader())
+        commands.send_nowait(whole + compressed[:-1])
+        await until(lambda: reader.received)
+        assert reader.received == [("outlet", whole)]
+        large = PREFIX.pack(1, 3 * INITIAL_WINDOW) + bytes(3 * INITIAL_WINDOW)
+        commands.send_nowait(compressed[-1:] + large)
+        await until(lambda: reader.data == whole + compressed + large)
+        assert reader.paths[-2:] == ["part", "sink"]
 
 
 async def test_error_follows_the_whole_messages_and_drops_an_incomplete_one():

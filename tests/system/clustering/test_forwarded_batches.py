@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import gzip
+
 import released
-from calls import create, publish, publish_many
+import trio
+from calls import TIMEOUT, create, publish, publish_many
 from record_batches import as_messages, read_both_ways, subscribe_batches
 from servers import NO_FAILOVER, Servers, until
 
+from liftbridge.client._connections.connection import open_connection
+from liftbridge.client.options import Options
 from liftbridge.client.sync import connect
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE, message_frame
 
 ALL = {"startPosition": api_pb2.EARLIEST, "stopPosition": api_pb2.STOP_LATEST}
 
@@ -26,6 +32,30 @@ def check_reads(api, name):
     live.cancel()
 
 
+async def check_compressed(server, leader, name):
+    """The large message at offset 40 reaches a client in the encoding that it has asked for."""
+    request = api_pb2.SubscribeRequest(stream=name, startPosition=api_pb2.OFFSET, startOffset=40)
+    metadata = {
+        "liftbridge-compression": "gzip",
+        "grpc-accept-encoding": "gzip",
+        "liftbridge-unreachable": leader.server_id,
+    }
+    connection = await open_connection(server.address, None, Options())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(connection.run)
+        await connection.ready()
+        with await connection.call("SubscribeBatches", TIMEOUT, metadata) as call:
+            await call.send(message_frame(request.SerializeToString()), last=True)
+            data = (await call.receive_bytes(2 * PREFIX_SIZE))[PREFIX_SIZE:]  # without the handshake
+            is_compressed, length = PREFIX.unpack_from(data)
+            if len(data) < PREFIX_SIZE + length:
+                data += await call.receive_bytes(PREFIX_SIZE + length - len(data))
+        nursery.cancel_scope.cancel()
+    assert (call.leading["grpc-encoding"], is_compressed) == ("gzip", 1)
+    batch = api_pb2.RecordBatch.FromString(gzip.decompress(data[PREFIX_SIZE : PREFIX_SIZE + length]))
+    assert batch.records[0].value == bytes(100_000)
+
+
 def test_batches_come_from_a_released_leader_and_from_a_current_one(tmp_path):
     servers = Servers(tmp_path, 2, NO_FAILOVER)
     old, new = servers.all
@@ -37,10 +67,12 @@ def test_batches_come_from_a_released_leader_and_from_a_current_one(tmp_path):
         publish_many(api, name, [bytes(100_000), b""])
         with client.subscribe(name, start=42) as messages:
             check_reads(api, name)
+            trio.run(check_compressed, new, old, name)
             assert next(messages).offset == 42
             old.stop()
             old.environment = {}
             old.start()
             until(lambda: subscribe_batches(api, name)).cancel()
             check_reads(api, name)
+            trio.run(check_compressed, new, old, name)
             assert next(messages).offset == 43

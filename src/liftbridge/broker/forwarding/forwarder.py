@@ -206,8 +206,9 @@ class RpcForwarder:
             self.redirects.check(context, refusal, partition)
             failure: RpcFailedError = refusal
             if refusal.server not in ("", self._broker):
+                encoding = "" if request is None else request.outlet.head.response_encoding
                 try:
-                    return await self._forward(hop, refusal.server, context, relay)
+                    return await self._forward(hop, refusal.server, context, encoding, relay)
                 except RpcError as error:
                     failure = self._status_of(error, hop)
                     if _has_responded(request) or not _is_temporary(error):
@@ -243,21 +244,26 @@ class RpcForwarder:
         return min(self._election_seconds, LEADER_WAIT_FRACTION * (context.deadline - began))
 
     async def _forward(
-        self, hop: str, server: str, context: CallContext, relay: Callable[[ForwardedCall], Awaitable[T]]
+        self,
+        hop: str,
+        server: str,
+        context: CallContext,
+        encoding: str,
+        relay: Callable[[ForwardedCall], Awaitable[T]],
     ) -> T:
         if hop != server:
             # Ask the server in the middle as a client does that cannot reach the responsible one.
             context = replace(context, metadata=((UNREACHABLE, server), *context.metadata))
         if context.method == SUBSCRIBE_BATCHES:
             with suppress(UnsupportedError):
-                return await self._call(hop, context, relay)
+                return await self._call(hop, context, encoding, relay)
             context = replace(context, method=API_SERVICE + "Subscribe")
-        return await self._call(hop, context, relay)
+        return await self._call(hop, context, encoding, relay)
 
     async def _call(
-        self, hop: str, context: CallContext, relay: Callable[[ForwardedCall], Awaitable[T]]
+        self, hop: str, context: CallContext, encoding: str, relay: Callable[[ForwardedCall], Awaitable[T]]
     ) -> T:
-        async with self.upstreams.call(hop, context) as call:
+        async with self.upstreams.call(hop, context, encoding) as call:
             self._total += 1
             self._running += 1
             try:

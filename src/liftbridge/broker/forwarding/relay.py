@@ -31,7 +31,6 @@ from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 MAX_WINDOW = 2 * 1024 * 1024
 # A call that receives this much at once is busy. It is also the smallest update of a window.
 _BUSY_BYTES = INITIAL_WINDOW // 4
-_LARGEST_MESSAGE = (1 << 32) - 1
 
 
 class ResponseSink(Protocol):
@@ -103,6 +102,8 @@ class ResponseRelay:
     async def stream(self) -> None:
         """Relay all responses, after `wait_for_response`."""
         self._request.begin_response(self.headers)
+        if "grpc-encoding" in self._call.leading:
+            self._request.outlet.compressor = None  # the other server has compressed whatever shrinks
         await self.pass_to(self._request.outlet.send_reserved, self._request.outlet)
 
     async def pass_to(self, sink: ResponseSink, outlet: NonblockingResponseSender | None = None) -> None:
@@ -141,7 +142,7 @@ class ResponseRelay:
         call = self._call
         if self._message_rest:
             return False
-        if size := call.whole(_LARGEST_MESSAGE)[0]:
+        if size := call.whole_size():
             try:
                 if size > outlet.room or not outlet.send_at_once(call.peek(size)):
                     return False
@@ -159,10 +160,10 @@ class ResponseRelay:
             size = min(self._message_rest, call.waiting)
             self._message_rest -= size
         else:
-            size, _, next_length = call.whole(_LARGEST_MESSAGE)
+            size = call.whole_size()
             if not size and call.waiting >= self._window:
                 size = call.waiting
-                self._message_rest = PREFIX_SIZE + next_length - size
+                self._message_rest = PREFIX_SIZE + call.first_header()[1] - size
         if size:
             await sink(memoryview(call.take(size)), is_complete=not self._message_rest)
         return size > 0

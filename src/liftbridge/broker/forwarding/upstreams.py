@@ -32,8 +32,10 @@ from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NoResponse
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client.errors import UnavailableError
+from liftbridge.native._wire import whole_messages
 from liftbridge.net.rpc import CallContext
 from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_compression import COMPRESSION_METADATA
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.addresses import split_address
@@ -50,6 +52,7 @@ INITIAL_WINDOW = 64 * 1024
 MAX_CALLS = 1000
 # How many seconds to wait for one address of a server before also trying the next.
 NEXT_ADDRESS_DELAY = 0.25
+_LARGEST_MESSAGE = (1 << 32) - 1
 
 
 class ForwardedCall(OutgoingStream):
@@ -89,6 +92,16 @@ class ForwardedCall(OutgoingStream):
         # The base class would renew the window, and take memory for it from the budget for requests.
         if self.needed and (self._handle is None or not self._handle()):
             self.wake()
+
+    def whole_size(self) -> int:
+        """Return the size of the whole messages that are waiting, compressed or not."""
+        size, is_compressed, length = self.whole(_LARGEST_MESSAGE)
+        buffered = None
+        while is_compressed and (start := size + PREFIX_SIZE + length) <= self.waiting:
+            buffered = buffered or memoryview(self.peek(self.waiting))
+            size, is_compressed, length = whole_messages(buffered[start:], _LARGEST_MESSAGE)
+            size += start
+        return size
 
     def check_status(self) -> None:
         """Raise the RpcError with which the call has ended, if any."""
@@ -138,12 +151,17 @@ class UpstreamConnectionPool:
         return broker is not None and broker.feature_level >= FORWARDING_LEVEL
 
     @asynccontextmanager
-    async def call(self, server: str, context: CallContext) -> AsyncIterator[ForwardedCall]:
-        """Open a client's call at another server, and cancel it when the block exits. Raises RpcError."""
+    async def call(self, server: str, context: CallContext, encoding: str) -> AsyncIterator[ForwardedCall]:
+        """Open a client's call at another server, and cancel it when the block exits. Raises RpcError.
+
+        That server may compress its responses with `encoding`, unless it is empty.
+        """
         while (upstream := self._with_room(server)) is None:
             await self._connecting.setdefault(server, CoalescedCall(partial(self._connect, server))).ask()
         timeout = context.deadline - trio.current_time() if context.has_deadline else None
         metadata = forwarded_metadata(context, upstream.key)
+        if encoding:
+            metadata |= {COMPRESSION_METADATA: encoding, "grpc-accept-encoding": encoding}
         call = upstream.connection.call(ForwardedCall, context.method, metadata, timeout)
         try:
             yield call
