@@ -624,12 +624,14 @@ class ExplainMessageResponse(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., state: _Optional[str] = ..., source: _Optional[str] = ..., message: _Optional[_Union[MessageFacts, _Mapping]] = ..., committed: bool = ..., committed_time: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[MessageCopy, _Mapping]]] = ...) -> None: ...
 
 class DescribeStreamsResponse(_message.Message):
-    __slots__ = ("streams", "problems")
+    __slots__ = ("streams", "problems", "followed")
     STREAMS_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWED_FIELD_NUMBER: _ClassVar[int]
     streams: _containers.RepeatedCompositeFieldContainer[StreamDescription]
     problems: _containers.RepeatedCompositeFieldContainer[PartitionProblem]
-    def __init__(self, streams: _Optional[_Iterable[_Union[StreamDescription, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ...) -> None: ...
+    followed: _containers.RepeatedCompositeFieldContainer[StreamDescription]
+    def __init__(self, streams: _Optional[_Iterable[_Union[StreamDescription, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ..., followed: _Optional[_Iterable[_Union[StreamDescription, _Mapping]]] = ...) -> None: ...
 
 class BrokerHealth(_message.Message):
     __slots__ = ("problems", "failing", "partitions", "stored_bytes", "checked_bytes", "version", "notices", "stuck_groups", "quotas")

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import asdict
 
 from liftbridge import __version__
-from liftbridge.broker.api.stream_description import add_partition
+from liftbridge.broker.api.stream_description import add_follower, add_partition, merge_followers
 from liftbridge.broker.api.stream_settings import settings_in_effect
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
@@ -136,7 +136,10 @@ class ClusterHealthCollector:
             entry = cluster_pb2.StreamDescription(stream=name, stream_id=str(stream.stream_id))
             async for metadata in in_slices(stream.partitions):
                 partition = self._streams.partition(name, metadata.id)
-                if metadata.leader != self._broker or partition is None:
+                if partition is None:
+                    continue
+                if metadata.leader != self._broker:
+                    add_follower(response, partition)
                     continue
                 if partition in doubtful:
                     reason = f"{self._broker} cannot confirm that it still leads the partition"
@@ -186,6 +189,7 @@ class ClusterHealthCollector:
         answers, silent = await self._ask_members(DESCRIBE, request)
         for each in answers.values():
             response.MergeFrom(each)
+        merge_followers(response)
         for name in request.streams or list(self._state.streams):
             stream = self._state.streams.get(name)
             async for metadata in in_slices(() if stream is None else stream.partitions):

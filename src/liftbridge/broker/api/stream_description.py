@@ -55,6 +55,35 @@ async def add_partition(
         size.append(rates[1])
 
 
+def add_follower(response: cluster_pb2.DescribeStreamsResponse, partition: PartitionReplica) -> None:
+    """Add the rates at which a follower sends messages to readers, if it does."""
+    messages, size = partition.replica_log.sent.rates(time.monotonic())
+    if messages:
+        response.followed.add(
+            stream_id=str(partition.stream.stream_id),
+            partitions=[partition.metadata.id],
+            messages_out=[messages],
+            bytes_out=[size],
+        )
+
+
+def merge_followers(response: cluster_pb2.DescribeStreamsResponse) -> None:
+    """Move the rates of followers to the entries of their leaders."""
+    if not response.followed:
+        return
+    rows = {
+        (entry.stream_id, partition): (entry, row)
+        for entry in response.streams
+        for row, partition in enumerate(entry.partitions[: len(entry.messages_out)])
+    }
+    for follower in response.followed:
+        if (key := (follower.stream_id, follower.partitions[0])) in rows:
+            entry, row = rows[key]
+            entry.messages_out[row] += follower.messages_out[0]
+            entry.bytes_out[row] += follower.bytes_out[0]
+    response.ClearField("followed")
+
+
 async def _times(replica_log: ReplicaLog, first: int, next_offset: int, *, reads: bool) -> tuple[int, int]:
     """Return when the oldest and the newest message were stored: 0 without messages, `UNKNOWN` if unknown."""
     if not replica_log.is_open:
