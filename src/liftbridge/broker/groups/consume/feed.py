@@ -270,7 +270,7 @@ class PartitionFeed(RecordSender):
             await assembly.aclose()
 
         async with AsyncExitStack() as assembly:
-            await relay.pass_to(receive)
+            await relay.pass_to(receive, self)
 
     async def _deliver(self, load: Callable[[], Awaitable[memoryview]], size: int) -> None:
         """Send whole messages of the subscription, one response in each turn."""
