@@ -54,6 +54,7 @@ class Workload:
     settings: Settings
     systems: tuple[str, ...]
     partitions: int = 1
+    groups: int = 0
 
 
 BATCHES, SINGLE = {"system": "batches"}, {"system": "liftbridge"}
@@ -74,15 +75,17 @@ KAFKA, GRPCIO = ("kafka", "kafka-linger"), ("grpcio-batches", "grpcio")
 PUBLISHERS = ("batches", "no-copies", *KAFKA, "jetstream")
 
 
-def _events(messages: int, settings: Settings, partitions: int) -> Workload:
-    """Return a workload in which producers send messages with a key and a header, and a reader follows."""
+def _events(messages: int, settings: Settings, partitions: int, groups: int = 0) -> Workload:
+    """Return a workload in which producers send keyed messages, and a reader or some groups follow."""
     load = Load("events", messages, clients=PRODUCERS)
-    return Workload(load, settings, ("batches", "no-copies", *KAFKA), partitions)
+    return Workload(load, settings, ("batches", "no-copies", *KAFKA), partitions, groups)
 
 
 WORKLOADS = {
     "events, 3 replicas, only we sync, 12 partitions": _events(120_000, THREE_DEFAULT, 12),
     "events, 3 replicas, only we sync, 100 partitions": _events(60_000, THREE_DEFAULT, 100),
+    "events, 3 replicas, only we sync, 100 partitions, 1 group": _events(60_000, THREE_DEFAULT, 100, 1),
+    "events, 3 replicas, only we sync, 100 partitions, 5 groups": _events(60_000, THREE_DEFAULT, 100, 5),
     "events, 3 replicas, both sync, 12 partitions": _events(60_000, THREE_DURABLE, 12),
     "events, 1 server, 12 partitions": _events(300_000, ONE, 12),
     "events, 1 server, 100 partitions": _events(200_000, ONE, 100),
@@ -143,7 +146,10 @@ def _measure(
             system, size = SYSTEMS[key], workload.load.size
             share = options.share * (system.share if size <= 1024 else 1)
             load = replace(workload.load, messages=max(1, int(workload.load.messages * share)))
-            flags = {**system.flags, "prefix": f"{key}-{load.mode}-{size}-{workload.partitions}-"}
+            flags = {
+                **system.flags,
+                "prefix": f"{key}-{load.mode}-{size}-{workload.partitions}-{workload.groups}-",
+            }
             if key in GRPCIO:
                 program = [sys.executable, str(HERE / "grpcio_load.py")]
             else:
@@ -154,6 +160,7 @@ def _measure(
                 flags |= {
                     "replicas": workload.settings.servers,
                     "partitions": workload.partitions,
+                    "groups": workload.groups,
                     "window": window,
                 }
             runs[key] = stack.enter_context(connected(running[system.server], program, load, flags))

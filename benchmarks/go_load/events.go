@@ -1,8 +1,9 @@
 // The mode "events": -clients producers send messages with a key and a header to -partitions partitions, while one
-// reader follows all of them. A turn ends when every message is acked and read.
+// reader follows all of them, or else one member of each of -groups groups. A turn ends when every message is acked and read.
 //
 // The stubs' producers are spread over the servers, which choose the partitions by key. franz-go chooses them itself.
-// Each producer has at most -window messages in flight, and both readers read from the leaders.
+// Each producer has at most -window messages in flight, and both readers read from the leaders. Members of the stubs are
+// spread over the servers and commit each response; those of franz-go commit ten times a second.
 package main
 
 import (
@@ -29,6 +30,7 @@ const (
 
 var (
 	partitions  = flag.Int("partitions", 1, "of each stream of the stubs and of franz-go")
+	groups      = flag.Int("groups", 0, "consumer groups that read the events, instead of a plain reader")
 	headerValue = []byte("eu-west")
 )
 
@@ -38,12 +40,19 @@ type eventClient interface {
 	producer(stream string, number int) func(keys [][]byte, value []byte)
 	// follow starts a reader of all partitions, which reports how many messages arrive until ctx ends.
 	follow(ctx context.Context, stream string, received func(int))
+	// join is like follow, with the only member of a new group.
+	join(ctx context.Context, stream string, number int, received func(int))
+}
+
+// dialBroker connects to one of the servers, which are taken in rotation.
+func (c *stubsClient) dialBroker(stream string, number int) stubs.APIClient {
+	brokers := must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}})).Brokers
+	broker := brokers[number%len(brokers)]
+	return dialStubs(fmt.Sprintf("%s:%d", broker.Host, broker.Port))
 }
 
 func (c *stubsClient) producer(stream string, number int) func([][]byte, []byte) {
-	brokers := must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}})).Brokers
-	broker := brokers[number%len(brokers)]
-	server := dialStubs(fmt.Sprintf("%s:%d", broker.Host, broker.Port))
+	server := c.dialBroker(stream, number)
 	return func(keys [][]byte, value []byte) {
 		publishBatches(server, stream, int32(stubs.PublishRequest_PARTITION_BY_KEY), len(keys), func(i int) *stubs.BatchMessage {
 			return &stubs.BatchMessage{Key: keys[i], Value: value, Headers: map[string][]byte{headerName: headerValue}}
@@ -53,6 +62,17 @@ func (c *stubsClient) producer(stream string, number int) func([][]byte, []byte)
 
 func (c *stubsClient) follow(ctx context.Context, stream string, received func(int)) {
 	followLeaders(ctx, dialLeaders(c, stream), stream, received)
+}
+
+func (c *stubsClient) join(ctx context.Context, stream string, number int, received func(int)) {
+	call := must(c.dialBroker(stream, number).Consume(ctx))
+	check(call.Send(&stubs.ConsumeRequest{Open: &stubs.ConsumeOpen{GroupId: rand.Text(), Streams: []string{stream}}}))
+	go func() {
+		for response, err := call.Recv(); ctx.Err() == nil; response, err = call.Recv() {
+			received(len(must(response, err).Records))
+			call.Send(&stubs.ConsumeRequest{Commit: response.Id}) // Recv reports its errors
+		}
+	}()
 }
 
 func (kafkaClient) producer(topic string, _ int) func([][]byte, []byte) {
@@ -68,7 +88,15 @@ func (kafkaClient) producer(topic string, _ int) func([][]byte, []byte) {
 }
 
 func (kafkaClient) follow(ctx context.Context, topic string, received func(int)) {
-	consumer := must(kgo.NewClient(kgo.SeedBrokers(*address), kgo.ConsumeTopics(topic)))
+	pollKafka(ctx, topic, received)
+}
+
+func (kafkaClient) join(ctx context.Context, topic string, _ int, received func(int)) {
+	pollKafka(ctx, topic, received, kgo.ConsumerGroup(rand.Text()), kgo.AutoCommitInterval(100*time.Millisecond))
+}
+
+func pollKafka(ctx context.Context, topic string, received func(int), options ...kgo.Opt) {
+	consumer := must(kgo.NewClient(append(options, kgo.SeedBrokers(*address), kgo.ConsumeTopics(topic))...))
 	go func() {
 		defer consumer.Close()
 		for fetches := consumer.PollFetches(ctx); ctx.Err() == nil; fetches = consumer.PollFetches(ctx) {
@@ -97,11 +125,17 @@ func measureEvents() {
 	}
 	var unread sync.WaitGroup
 	reading, stopReading := context.WithCancel(background)
-	c.follow(reading, stream, func(count int) { unread.Add(-count) })
+	received := func(count int) { unread.Add(-count) }
+	if *groups == 0 {
+		c.follow(reading, stream, received)
+	}
+	for number := range *groups {
+		c.join(reading, stream, number, received)
+	}
 	turn := func() float64 {
 		defer time.AfterFunc(turnTimeout, func() { log.Fatal("not all events were acked and read") }).Stop()
 		var unacked sync.WaitGroup
-		unread.Add(total)
+		unread.Add(total * max(1, *groups))
 		start := time.Now()
 		for number, publish := range producers {
 			unacked.Go(func() { publish(keys[number*each:][:each], value) })
