@@ -227,7 +227,7 @@ def test_segment_that_may_not_be_shifted_stays_whole_on_a_full_disk(tmp_path, mo
         log._state.shared.may_shift = lambda: False
     with monkeypatch.context() as patch:
         patch.setattr(size_limits, "write_all", full)
-        with pytest.raises(OSError, match="No space"):
+        with pytest.raises(OSError, match=f"No space.* needs 1 MiB .* because .*{obstacle}"):
             log.maintenance.retain(0, 100)
     assert (kept(log), list(tmp_path.glob("*.cleaned"))) == (100, [])
     log.maintenance.retain(0, 100)

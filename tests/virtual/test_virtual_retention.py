@@ -1,16 +1,19 @@
 """Retention reaches every replica, also of a paused partition."""
 
+import errno
+import os
 from datetime import timedelta
 from unittest.mock import patch
 
 import pytest
 import trio
 from virtual_cluster.calls import all_values, described, poll, rpc, send, send_all
+from virtual_cluster.moments import create_unfinished_upgrade
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import files_with, form_quiet, leader, log_of, restart, start, stop
 from virtual_cluster.steps import STREAM, wait_healthy
 
-from liftbridge.log import Log
+from liftbridge.log import Log, maintenance, segment_shift, size_limits
 
 SECOND = timedelta(seconds=1)
 OLD = [(b"old message %d" % number).ljust(10_000) for number in range(20)]
@@ -119,3 +122,51 @@ async def test_closed_logs_are_opened_only_when_they_are_due(cluster):
         assert [each.kwargs["partition"] for each in opened.call_args_list] == [0]
     await wait_removed(cluster)
     assert "ERROR" not in log_of("s1")
+
+
+def no_space(*_):
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+@pytest.mark.parametrize(
+    ("size", "obstacle", "step"),
+    [
+        ("1", "none", "none"),
+        ("1", "upgrade", "purge"),
+        ("1", "overwrite", "free"),
+        ("3", "overwrite", "free"),
+    ],
+)
+@scenario
+async def test_edit_warns_if_a_lower_limit_cannot_free_a_full_disk(cluster, size, obstacle, step):
+    """In a cluster, the full disk is that of a follower."""
+    if obstacle == "upgrade":
+        create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
+    await fill(cluster, int(size), **RARE_CHECKS)
+    full = cluster.names[-1]
+    cluster.disks[full].fill()
+    await trio.sleep(5)
+    overwrite = no_space if obstacle == "overwrite" else segment_shift.write_all
+
+    def copy_end(log, *arguments):
+        return no_space() if full in log.directory.parts else size_limits.copy_end(log, *arguments)
+
+    async def edit():
+        settings = {"retention_max_bytes": 50_000}
+        return (await rpc("s1", "EditStream", stream=STREAM, settings=settings)).warnings
+
+    with patch.object(maintenance, "copy_end", copy_end), patch.object(segment_shift, "write_all", overwrite):
+        warnings = await edit()
+        if obstacle == "none":
+            assert not warnings
+        else:
+            (warning,) = warnings
+            assert f"exceeds its limit on {full}" in warning and "1 MiB" in warning and obstacle in warning
+            assert files_with(cluster, full, OLD[0])
+        if step == "purge":
+            async with cluster.client() as client:
+                await CHANGES["purge"](client)
+            await wait_removed(cluster)
+    if step == "free":
+        assert not await edit()
+    await wait_removed(cluster)

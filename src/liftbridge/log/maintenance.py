@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from math import ceil
 from pathlib import Path
 
 from liftbridge._log import (
@@ -45,7 +46,7 @@ from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.retention import RetentionPlanner
 from liftbridge.log.saved_producers import decode_producers, encode_producers, read_producers
-from liftbridge.log.segment_shift import begin_shift, can_shift, finish_shift, try_overwriting
+from liftbridge.log.segment_shift import begin_shift, finish_shift, why_no_shift
 from liftbridge.log.segment_swap import swap_steps
 from liftbridge.log.segments import PreviousBatchInfo, SealedSegment, open_segment, scan_to, write_segment
 from liftbridge.log.set_aside import damaged_files, delete_due, deletion_time, set_aside
@@ -262,9 +263,15 @@ class LogMaintenance:
             state.shared.manifest.flush()  # without the file, recovery would find two overlapping segments
             cleaned, new = copy_end(state, old, position, start)
         except OSError as error:
-            if not (is_disk_full(error) and state.shared.may_shift() and can_shift(old, position)):
+            if not is_disk_full(error):
                 raise
-            try_overwriting(old)
+            cause = why_no_shift(old, position) if state.shared.may_shift() else "an upgrade is unfinished"
+            if cause:
+                raise OSError(
+                    error.errno,
+                    f"{error.strerror}: shortening a segment needs {ceil((old.end - position) / 2**20)} MiB "
+                    f"for a copy, and cannot be done in place because {cause}",
+                ) from error
             new = self._shift(sealed, old, position, start)
         else:
             self._install_copy(cleaned, new)

@@ -25,7 +25,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment
-from liftbridge.log.files import READ_CHUNK_BYTES, segment_path, sync_data
+from liftbridge.log.files import READ_CHUNK_BYTES, is_disk_full, segment_path, sync_data
 from liftbridge.log.header import KEY_SLOTS, SegmentHeader
 from liftbridge.log.segments import has_valid_header
 from liftbridge.util.durable_files import sync_directory, write_all
@@ -40,13 +40,24 @@ def is_shift_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
-def can_shift(segment: LogSegment, position: int) -> bool:
-    """Return whether the bytes before `position` are worth a shift, and no hard link shares the file."""
-    is_worthwhile = segment.end - position <= MAX_STEPS * (position - SEGMENT_HEADER_BYTES)
-    return is_worthwhile and os.fstat(segment.fileno()).st_nlink == 1 and has_valid_header(segment)
+def why_no_shift(segment: LogSegment, position: int) -> str:
+    """Return why the bytes before `position` cannot be removed by a shift, or "" if they can."""
+    if os.fstat(segment.fileno()).st_nlink > 1:
+        return f"{segment.path} has other hard links, which keep its space in use until you delete them"
+    if segment.end - position > MAX_STEPS * (position - SEGMENT_HEADER_BYTES):
+        return "that would free too little"
+    if not has_valid_header(segment):
+        return "its header is damaged"
+    try:
+        _try_overwriting(segment)
+    except OSError as error:
+        if not is_disk_full(error):
+            raise
+        return "this file system needs free space to overwrite a file"
+    return ""
 
 
-def try_overwriting(segment: LogSegment) -> None:
+def _try_overwriting(segment: LogSegment) -> None:
     """Write a segment's own bytes again. On a full disk, that fails wherever a shift would fail halfway."""
     with segment.path.open("r+b", buffering=0) as file:
         for at in range(0, segment.end, READ_CHUNK_BYTES):

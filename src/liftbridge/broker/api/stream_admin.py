@@ -27,13 +27,14 @@ from liftbridge.broker.api.stream_settings import requested_resets, requested_se
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
+from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partitions.readiness import READY, about_partitions
 from liftbridge.broker.partitions.reading.key_reads import start_of_append
 from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.queues.dead_letters import extend_retention
-from liftbridge.broker.requests import PeerRequest
+from liftbridge.broker.requests import TEXT, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings
@@ -56,6 +57,10 @@ from liftbridge.util.formatting import duration_text
 from liftbridge.util.quantities import INT64_MAX
 
 PLAN_PURGE = PeerRequest("streams.plan_purge", internal_pb2.PurgeQuestion, internal_pb2.PurgeAnswer)
+# Why retention cannot free a full disk; empty if nothing prevents it. Versions up to 0.7.0 decline this.
+TRY_RETENTION = PeerRequest("streams.try_retention", internal_pb2.AwaitPartitions, TEXT)
+# How long a server with a full disk waits for retention to fail. It fails at once, but may succeed slowly.
+RETENTION_TIMEOUT = 1.5
 # How long a call waits for the leaders of the partitions.
 LEADER_TIMEOUT = 5.0
 # How long a call waits until other servers have applied the change.
@@ -144,8 +149,11 @@ class StreamAdmin:
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
         self._readiness = services[PartitionService].readiness
+        self._cleaner = services[PartitionService].cleaner
+        self._storage = services[StorageService]
         self.keying = StreamKeying(services)
         self._requests.serve(PLAN_PURGE, self._answer_plan)
+        self._requests.serve(TRY_RETENTION, self._try_retention)
 
     async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.EditStreamResponse:
         """Change the settings and subjects of a stream, and return those now in effect on this server.
@@ -189,7 +197,10 @@ class StreamAdmin:
                 "subjects yet; check with `liftbridge cluster status` that these servers are running and can "
                 "reach NATS"
             )
-        await self._wait_applied(stream)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._wait_applied, stream)
+            if settings.retention_max_bytes or settings.retention_max_messages:
+                warnings += await self._warn_about_full_disks(stream)
         in_effect = settings_in_effect(stream, partition_settings(self._config, stream))
         may_overlap = added or settings.nats_acks or settings.nats_zero_suffix or "nats_acks" in reset
         if may_overlap or settings.nats_copies is False:
@@ -202,6 +213,37 @@ class StreamAdmin:
         ):
             warnings += warn_about_retention(self._config, stream)
         return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
+
+    async def _warn_about_full_disks(self, stream: StreamRecord) -> list[str]:
+        """Return a warning for each server that lacks the space to apply the size limits of a stream."""
+        state = self._controller.state
+        servers = sorted({name for each in stream.partitions for name in each.replicas})
+        answers = await self._requests.ask_all(
+            filter(state.registry.alive, servers),
+            TRY_RETENTION,
+            about_partitions(state, stream, []),
+            APPLY_TIMEOUT,
+        )
+        return [
+            f"stream {stream.name!r} still exceeds its limit on {server}: {cause}; free that space there, "
+            f"for example by deleting another stream, and repeat this edit, or remove all messages with "
+            f"`liftbridge stream purge {stream.name} --all`"
+            for server, cause in answers.items()
+            if isinstance(cause, str) and cause
+        ]
+
+    async def _try_retention(self, question: internal_pb2.AwaitPartitions) -> str:
+        if not any(self._storage.failures()):
+            return ""
+        with trio.move_on_after(RETENTION_TIMEOUT):
+            await self._controller.consensus.wait_applied(question.applied)
+            if (
+                stream := self._controller.state.stream_by_id(decode_stream_id(question.stream_id))
+            ) is not None:
+                for replica in self._streams.of_stream(stream.name):
+                    self._cleaner.clean_soon(replica)
+                return str((await self._cleaner.wait_lack_of_space(stream.stream_id)).strerror)
+        return ""
 
     async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStreamOperation]) -> None:
         """Prepare the partition leaders for an edit that turns `nats-plain` on or `nats-copies` off.

@@ -89,7 +89,7 @@ class PartitionService(BaseServerService):
         self.eraser = LogEraser(cleaner_rate, controller.wait_current)
         self._controller = controller
         self._clocks = services[ClusterHealthService].clocks
-        self._cleaner = LogCleaner(
+        self.cleaner = LogCleaner(
             workers=config.streams.cleaner_workers,
             compactions=config.streams.compact_max_goroutines,
             throttle=cleaner_rate,
@@ -100,7 +100,7 @@ class PartitionService(BaseServerService):
         )
         corrector = storage.log_resources.clock
         self._expirer = KeyExpirer(
-            self._clocks, storage.clock.now, corrector, self._cleaner.clean_soon, self._is_only_server
+            self._clocks, storage.clock.now, corrector, self.cleaner.clean_soon, self._is_only_server
         )
         corrector.confirmed_time = self._expirer.confirmed_time
         self.publisher = NatsPublisher(
@@ -126,7 +126,7 @@ class PartitionService(BaseServerService):
             storage=storage,
             replication=replication,
             publisher=self.publisher,
-            cleaner=self._cleaner,
+            cleaner=self.cleaner,
             eraser=self.eraser,
             expirer=self._expirer,
             autopause=self._autopause,
@@ -139,7 +139,7 @@ class PartitionService(BaseServerService):
             controller,
             cluster.requests,
             self.streams.replica,
-            self._cleaner.compact_below,
+            self.cleaner.compact_below,
             storage.clock.now,
             self._clocks,
         )
@@ -189,7 +189,7 @@ class PartitionService(BaseServerService):
         """Open the partitions."""
         self.tasks.start_soon(retrying, "nats_copies", self.publisher.copies.run)
         with self._sync_progress.counting():  # a flush waits while these sync the same log
-            await self.tasks.start(self._cleaner.run)
+            await self.tasks.start(self.cleaner.run)
             self.tasks.start_soon(retrying, "erasure", self.eraser.run)
         await self.tasks.start(self.streams.run)
         self.tasks.start_soon(retrying, "standby", self._standbys.run)
@@ -269,7 +269,7 @@ class PartitionService(BaseServerService):
         self.tasks.start_soon(run_contained, "scrub", self.scrubber.run)
 
     async def stop(self) -> None:
-        self._cleaner.stop()
+        self.cleaner.stop()
         self._scrub_rate.stop()
         await self.streams.stop()
         await self._recorder.flush()

@@ -45,7 +45,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, inf
@@ -56,6 +56,7 @@ import trio
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, LogClosedError, LogError
 from liftbridge.log.compaction import CompactionResult, DeletionRemoval
+from liftbridge.log.files import is_disk_full
 from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
 from liftbridge.util.containment import contained, retrying
 
@@ -141,6 +142,7 @@ class LogCleaner:
         self._queue: list[_PartitionCleaningState] = []  # partitions to compact, in order of arrival
         self._queue_changed = trio.Event()
         self._compacting: Counter[uuid.UUID] = Counter()  # running compactions by stream
+        self._space_waiters: dict[trio.MemorySendChannel[OSError], uuid.UUID] = {}  # with their streams
         self._scope = trio.CancelScope()
 
     def add(self, partition: PartitionReplica) -> None:
@@ -184,6 +186,15 @@ class LogCleaner:
         with contained("retention", partition):
             async with self._running_job(entry):
                 await self._retain(entry)
+
+    async def wait_lack_of_space(self, stream_id: uuid.UUID) -> OSError:
+        """Wait until the retention of a stream fails because the disk is full, and return the error."""
+        waiter, errors = trio.open_memory_channel[OSError](1)
+        self._space_waiters[waiter] = stream_id
+        try:
+            return await errors.receive()
+        finally:
+            del self._space_waiters[waiter]
 
     def compact_below(self, partition: PartitionReplica, offset: int) -> None:
         """Compact a registered partition up to an offset as soon as possible, even if little is dirty."""
@@ -374,6 +385,10 @@ class LogCleaner:
             partition.replica_log.fail(f"the log failed: {error}")
         except OSError as error:
             logger.error("%s: retention failed and will be repeated: %s", partition, error)  # noqa: TRY400
+            for waiter, stream_id in self._space_waiters.items():
+                if stream_id == partition.stream.stream_id and is_disk_full(error):
+                    with suppress(trio.WouldBlock):  # it has the error of another partition
+                        waiter.send_nowait(error)
         else:
             if removed and trio.current_time() >= entry.quiet_until:
                 entry.quiet_until = trio.current_time() + min(_interval(partition), LOG_INTERVAL)
