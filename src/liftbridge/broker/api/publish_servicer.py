@@ -35,12 +35,12 @@ from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.publishing.supervisor import failure_of
+from liftbridge.broker.publishing.service import PublishService
+from liftbridge.broker.publishing.supervisor import LaneSupervisor, failure_of
 from liftbridge.broker.quotas.publishing import PublishThrottle
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.mirrors import refuse_mirror
-from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import belongs_to_servers, check_publish_subject, shown
 from liftbridge.native._wire import (
     AckRouter,
@@ -134,6 +134,7 @@ class PublishServicer(api_grpc.APIServicer):
         self._namespace = services.config.clustering.namespace
         self._state = services[ClusterService].controller.state
         self._publisher = partitions.publisher
+        self._supervisor = services[PublishService].supervisor
         self._retentions = partitions.retentions
         self._fitness = services[FitnessService]
         self._obstacles = ObstacleWaiter(services)
@@ -227,7 +228,7 @@ class PublishServicer(api_grpc.APIServicer):
             close()
             return False
         if call.responses.outstanding:
-            rpc.on_late = partial(_missing_ack_reason, call, self._state)
+            rpc.on_late = partial(_missing_ack_reason, call, self._supervisor)
         elif not rpc.ended:
             self._end_publish(rpc, call, request)
         return True
@@ -529,12 +530,8 @@ def _end_cause(call: TaskCall) -> str:
     return "" if call.responses.end_cause is None else call.responses.end_cause[1]
 
 
-def _missing_ack_reason(call: PublishCall[Any], state: ClusterState) -> str:
-    """Explain why a call has received no ack, or return "" if the cause is unknown."""
-    if not call.responses.other:
-        stream = state.streams.get(call.stream) if call.published else None
-        if stream and any(len(each.isr) < each.required_isr(stream.guarantees) for each in stream.partitions):
-            return "the stream has too few in-sync replicas to commit (see `liftbridge cluster status`)"
-        return ""
-    other = shown(call.responses.other)
-    return f"the stream has not answered; only stream {other} has, which records the same subject"
+def _missing_ack_reason(call: PublishCall[Any], supervisor: LaneSupervisor) -> str:
+    """Explain why a unary call has received no ack, or return "" if the cause is unknown."""
+    if other := call.responses.other:
+        return f"the stream has not answered; only stream {shown(other)} has, which records the same subject"
+    return next(map(supervisor.explain_timeout, call.responses.busy_lanes()), "")

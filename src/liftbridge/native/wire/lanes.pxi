@@ -32,6 +32,10 @@ cdef class PartOwner:
     cdef list unfinished_parts(self):
         return [part for parts in self.parts.values() for part in parts]
 
+    def busy_lanes(self) -> list:
+        """Return the lanes in which the call has unfinished parts."""
+        return list(self.parts)
+
     cdef bytes on_result(self, Part part, const ResultHeader* result, list errors):
         raise NotImplementedError
 
