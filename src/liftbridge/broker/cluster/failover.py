@@ -135,12 +135,10 @@ class FailoverService(BaseServerService):
         elif self._fit_polls > GRACE_POLLS:
             cluster.sessions.transition(SessionEvent.ACCEPT_LEADERSHIPS)
         cluster.registration.set_impairment(impairment)
-        is_stepping_aside = cluster.registration.is_stepping_aside()
-        cluster.lease.set_suspended(is_suspended=is_stepping_aside)
         # The registration comes first. On a slow disk, it would wait until the new term is stored.
         if (
             impairment > Impairment.NO_NATS
-            and not is_stepping_aside
+            and not cluster.registration.is_stepping_aside()
             and self._controller.consensus.core.is_leader
         ):
             await self._pass_on_controller(await self._replacements(impairment))

@@ -6,8 +6,11 @@ can be lost when a cluster is restored from a copy, or when another process regi
 broker then registers again. It also repeats its registration, which keeps the epoch, when the record has the
 wrong machine or fitness, and while it is impaired and could give up more of its work.
 
-Invariant: the record belongs to this process, or `epoch` is None. Without an epoch, the broker neither leads
-nor follows partitions.
+Invariants:
+- The record belongs to this process, or `epoch` is None. Without an epoch, the broker neither leads nor
+  follows partitions.
+- The lease is suspended before a registration that gives up work is sent, and until this broker has applied
+  it or has recovered. Only this task suspends it.
 
 Some brokers can never register: those with a version that the cluster no longer supports, and those that were
 removed. They should stop, and `refusal_reason` has the reason. A removed broker may return with an empty data
@@ -105,9 +108,8 @@ class BrokerRegistrationTask:
         """Keep this broker registered until cancelled."""
         backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
+            self._lease.set_suspended(is_suspended=self.is_stepping_aside())
             if self._needs_registration():
-                if self.is_stepping_aside():
-                    self._lease.set_suspended(is_suspended=True)  # until `failover.py` sees the result
                 record = replace(self._record, unfit=self._is_unfit())
                 try:
                     await self._controller.register(record, is_update=self.epoch is not None)
