@@ -137,3 +137,21 @@ def test_every_combination_settles_without_going_below_its_floor(brokers, min_is
         cluster.settle()
         ranks = {name: cluster.state.registry.impairment(name).leader_rank for name in cluster.partition.isr}
         assert len(ranks) >= floor and ranks[cluster.partition.leader] == min(ranks.values()), impairments
+
+
+@pytest.mark.parametrize(
+    ("impaired", "isr"),
+    [
+        ({"b": SLOW_DISK}, "ac"),
+        ({"b": NO_NATS}, "abc"),
+        ({"a": SLOW_DISK}, "abc"),
+        ({"b": SLOW_DISK, "c": CANNOT_STORE}, "ab"),
+    ],
+)
+def test_new_partition_begins_without_the_impaired_followers_that_it_does_not_need(impaired, isr):
+    cluster = Cluster()
+    for name, impairment in impaired.items():
+        cluster.register(name, impairment)
+    placed = (ReplicaPlacement(tuple("abc"), "a"),)
+    cluster.apply(create("new", 2, partitions=placed, guarantees=cluster.guarantees))
+    assert cluster.state.partition("new", 0).isr == tuple(isr)

@@ -329,7 +329,18 @@ class EraseHandler:
             metadata.replicas, ERASURE_STATE, question, wait + RESPONSE_TIMEOUT
         )
         silent = internal_pb2.ErasureAnswer(hindrance="it does not answer")
-        return dict.fromkeys(metadata.replicas, silent) | answered(responses)
+        # A slow server learns of the erasure late, but is worth waiting for.
+        registry = self._controller.state.registry
+        slow = (
+            each
+            for each in metadata.replicas
+            if registry.alive(each) and registry.impairment(each).is_slowness
+        )
+        return (
+            dict.fromkeys(metadata.replicas, silent)
+            | dict.fromkeys(slow, internal_pb2.ErasureAnswer())
+            | answered(responses)
+        )
 
     def _question(
         self, stream: StreamRecord, metadata: PartitionRecord, offsets: Sequence[int], wait: float

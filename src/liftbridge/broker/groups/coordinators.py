@@ -56,7 +56,9 @@ class CoordinatorElection:
 
     def choose(self) -> str:
         """Return the coordinator for a new group."""
-        return choose_coordinator(self._brokers, self._controller.state.coordinated)
+        state = self._controller.state
+        unimpaired = [each for each in self._brokers if not state.registry.impairment(each)]
+        return choose_coordinator(unimpaired or self._brokers, state.coordinated)
 
     def forget_reports(self, group_id: str) -> None:
         self._reports.forget(group_id)

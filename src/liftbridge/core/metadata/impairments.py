@@ -70,6 +70,16 @@ def step_aside(
     return remove_from_isr(partition, broker, index, guarantees, ranker, loss=ReplicaDataLoss.NONE)
 
 
+def without_impaired_followers(
+    partition: PartitionRecord, guarantees: DurabilitySettings, brokers: BrokerRegistry
+) -> PartitionRecord:
+    """Return a new partition whose first acks do not wait until a broker learns of it and steps aside."""
+    for broker in filter(brokers.impairment, partition.isr):
+        if broker != partition.leader and not is_needed(broker, partition, guarantees, brokers):
+            partition = partition._replace(isr=tuple(each for each in partition.isr if each != broker))
+    return partition
+
+
 def can_step_aside(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> bool:
     """Whether `step_aside` would change any partition."""
     ranker = LeaderCandidateRanker(brokers)

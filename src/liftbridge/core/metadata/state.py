@@ -51,11 +51,13 @@ from liftbridge.core.metadata.features import (
     supported_level,
 )
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, ConsumerGroupTable
+from liftbridge.core.metadata.impairments import without_impaired_followers
 from liftbridge.core.metadata.mirror_operations import MirrorOperation
 from liftbridge.core.metadata.model import (
     NEVER,
     NO_AGREEMENT,
     NO_ERASURES,
+    DurabilitySettings,
     ErasedOffsetList,
     FirstAndLatestChangeTimes,
     PartitionRecord,
@@ -509,17 +511,17 @@ class ClusterState:
             stream_id=operation.stream_id,
             creation_ns=operation.creation_ns,
             settings=operation.settings,
-            partitions=self._placed(index, operation.partitions, 0),
+            partitions=self._placed(index, operation.partitions, 0, operation.guarantees),
             guarantees=operation.guarantees,
             after_deletion=self._deletions.get(operation.name, 0),
         )
         return stream if operation.mirror is None else mirrors.created(stream, operation.mirror)
 
     def _placed(
-        self, index: int, placements: Sequence[ReplicaPlacement], first: int
+        self, index: int, placements: Sequence[ReplicaPlacement], first: int, guarantees: DurabilitySettings
     ) -> tuple[PartitionRecord, ...]:
         """Return new partitions with ids from `first` on."""
-        return tuple(
+        partitions = (
             PartitionRecord(
                 id=partition_id,
                 replicas=placement.replicas,
@@ -530,11 +532,12 @@ class ClusterState:
             )
             for partition_id, placement in enumerate(placements, first)
         )
+        return tuple(without_impaired_followers(each, guarantees, self._brokers) for each in partitions)
 
     def _grown(self, index: int, operation: AddPartitionsOperation) -> StreamRecord:
         """Return the stream with the added partitions, which are read-only if all existing partitions are."""
         stream = self._streams[operation.name]
-        new = self._placed(index, operation.partitions, operation.first)
+        new = self._placed(index, operation.partitions, operation.first, stream.guarantees)
         if all(partition.readonly for partition in stream.partitions):
             times = stream.partitions[0].readonly_times
             new = tuple(partition._replace(readonly=True, readonly_times=times) for partition in new)
