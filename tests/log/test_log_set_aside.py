@@ -4,6 +4,7 @@ import errno
 import os
 import shutil
 import time
+from functools import partial
 
 import pytest
 from keyed_helpers import KEYRING, MASTER_KEY
@@ -11,7 +12,9 @@ from log_helpers import numbered, numbers, open_log, read_all, segments
 from repair_helpers import LIMITS, RECORDS, build
 
 from liftbridge.admin.logs.files import read_records
+from liftbridge.broker.datadir import reserve
 from liftbridge.log import DiskBandwidthThrottle, discard_log
+from liftbridge.log.files import replace_log_file
 from liftbridge.log.inspect import InspectionFinding, LogInspector
 from liftbridge.log.set_aside import KEPT_DAYS
 
@@ -65,6 +68,30 @@ def test_failed_copy_leaves_nothing_behind(scratch, monkeypatch):
         log.maintenance.set_aside(3)
     assert not list(scratch.glob("*.truncated"))
     assert numbers(read_all(log)) == list(range(RECORDS))
+    log.close()
+
+
+@pytest.mark.parametrize("size", [100, 1 << 20])
+def test_reserve_lets_a_full_disk_truncate_only_a_little(tmp_path, monkeypatch, size):
+    """A large copy would use up the reserve, which deleting a stream needs."""
+
+    def needs_reserve(*arguments):
+        if (tmp_path / reserve.RESERVE_FILE).stat().st_size == reserve.RESERVE_BYTES:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        replace_log_file(*arguments)
+
+    log = open_log(tmp_path / "log")
+    for offset in range(3):
+        log.writer.append(numbered(offset, 1, size))
+    reserve.fill(tmp_path)
+    log._state.shared.with_reserve = partial(reserve.write_with_reserve, tmp_path)
+    monkeypatch.setattr("liftbridge.log.set_aside.replace_log_file", needs_reserve)
+    if size == 100:
+        assert offsets_in(log.maintenance.set_aside(1)) == [1, 2]
+        assert log.maintenance.truncate(1) == 1
+    else:
+        with pytest.raises(OSError, match="No space"):
+            log.maintenance.set_aside(1)
     log.close()
 
 

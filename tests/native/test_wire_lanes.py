@@ -10,7 +10,13 @@ from callers import unframe
 from lane_cluster import NOW, STREAM_ID, Cluster
 from rounds import soak
 
-from liftbridge.native._wire import Part, PublishCallKind, PublishWaitReason, stored_producer
+from liftbridge.native._wire import (
+    Part,
+    PublishCallKind,
+    PublishWaitReason,
+    SharedBufferBudget,
+    stored_producer,
+)
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import partition_of_key
 
@@ -303,6 +309,20 @@ def test_result_with_an_error_that_clients_cannot_decode_is_invalid(server):
     data = result(1, REFUSED, [], [{"message": "text"}]).replace(b"text", b"\xff" * 4)
     with pytest.raises(ValueError, match="not a PublishAsyncError"):
         server.lanes.receive_results(data)
+
+
+def test_memory_that_a_lane_frees_goes_to_waiting_calls(cluster, server):
+    class Budget(SharedBufferBudget):
+        def serve_waiters(self):
+            held.append(self.held)
+
+    held = []
+    server.lanes.budget = Budget(1 << 30, 1 << 30, 1 << 20)
+    server.lanes.budget.has_waiters = True
+    server.feed(server.open(), request())
+    assert held == []
+    cluster.settle()
+    assert held == [0]
 
 
 def test_failed_parts_do_not_widen_the_window(server):

@@ -189,6 +189,13 @@ def test_interrupted_compaction(saved, copy):
     assert rows(table("compacted", source=data)) == saved.expected["compacted"]
 
 
+def test_segment_that_is_being_shifted_is_an_error(copy):
+    data, segments = copy
+    segments[0].rename(f"{segments[0]}.shift-2000-1000-0")
+    with pytest.raises(TableError, match="retention is shortening a segment; try again"):
+        read(table("plain", source=data))
+
+
 def test_missing_replica_key_and_metadata(saved, copy, monkeypatch):
     data, segments = copy
     monkeypatch.delenv("LIFTBRIDGE_ENCRYPTION_KEY", raising=False)

@@ -1,10 +1,13 @@
 """A slow or full server leaves its partitions to the others, unless they are no better, and returns."""
 
 import itertools
+from unittest.mock import patch
 
 import pytest
 import trio
+from virtual_cluster.calls import refused, send
 from virtual_cluster.scenarios import scenario
+from virtual_cluster.servers import form_quiet, log_of, stop
 from virtual_cluster.steps import (
     STREAM,
     controller_of,
@@ -13,13 +16,17 @@ from virtual_cluster.steps import (
     prepare,
     publish,
     read_all,
+    read_replica,
     until,
     wait_healthy,
     within,
 )
 from virtual_cluster.world import world
 
-from liftbridge.client import AckPolicy, PublishError
+from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.cli.common.output import CommandOutput
+from liftbridge.cli.messages import subscribe
+from liftbridge.client import AckPolicy, Move, PublishError, StatusCode
 
 
 async def keep_publishing(client, acked, policy=AckPolicy.ALL):
@@ -39,6 +46,21 @@ async def wait_in_sync(client, *names):
 async def causes_of(client, name):
     (broker,) = (each for each in (await client.cluster.status()).brokers if each.id == name)
     return [problem.cause for problem in broker.problems]
+
+
+def watch_steps_aside(cluster, name):
+    """Return a server's lease, and a list of whether it was valid when the server asked to give up work."""
+    with cluster.inside(name) as services:
+        member, controller = services[ClusterService].cluster, services[ClusterService].controller
+    register, was_valid = controller.register, []
+
+    async def watched(*arguments, **options):
+        if member.registration.is_stepping_aside():
+            was_valid.append(member.lease.is_valid(trio.current_time()))
+        await register(*arguments, **options)
+
+    controller.register = watched
+    return member.lease, was_valid
 
 
 @pytest.mark.parametrize(
@@ -100,6 +122,7 @@ async def test_slow_server_returns_while_another_one_is_down(cluster):
     leader = await prepare(cluster)
     slow, other = cluster.others(leader)
     acked = []
+    lease, was_valid = watch_steps_aside(cluster, slow)
     async with cluster.client(leader) as client, trio.open_nursery() as tasks:
         tasks.start_soon(keep_publishing, client, acked)
         cluster.disks[slow].slow_down(0.3)
@@ -111,7 +134,66 @@ async def test_slow_server_returns_while_another_one_is_down(cluster):
         cluster.start(other)
         with within(30, f"{slow} is out again"):
             await wait_in_sync(client, leader, other)
+        assert len(was_valid) >= 2 and not any(was_valid), was_valid
+        with within(3, f"{slow} has its lease again"), cluster.inside(slow):
+            await until(lambda: lease.is_valid(trio.current_time()))
         tasks.cancel_scope.cancel()
+
+
+@scenario
+async def test_network_that_becomes_even_slower_is_no_recovery(cluster):
+    await form_quiet(cluster)
+    await prepare(cluster, "s1")
+    async with cluster.client("s1") as client:
+        cluster.network.delay("s3", ["s1", "s2"], 0.2)
+        await wait_in_sync(client, "s1", "s2")
+    cluster.network.delay("s3", ["s1", "s2"], 1.05)  # no comparison is answered in time
+    await trio.sleep(60)
+    assert "takes its share of the work again" not in log_of("s3")
+
+
+@pytest.mark.parametrize("delay", ["0.4", "0.55"])
+@scenario
+async def test_controller_with_slow_links_steps_aside(cluster, delay):
+    """It delays the leases of the others and their proofs of fitness, so it cannot wait for those."""
+    await cluster.form()
+    victim = await prepare(cluster, "controller")
+    others = cluster.others(victim)
+    async with cluster.client(*others) as client:
+
+        async def is_replaced():
+            return await controller_of(client) in others
+
+        cluster.network.delay(victim, others, float(delay))
+        with within(15, f"{victim} is out"):
+            await wait_in_sync(client, *others)
+            await until(is_replaced)
+        with within(0.2, "an ack does not wait for it"):
+            await publish(client, [11])
+
+
+@pytest.mark.parametrize("role", [pytest.param("controller", marks=pytest.mark.long), "other"])
+@scenario
+async def test_one_slow_disk_during_snapshots_and_new_segments(cluster, role):
+    """These steps need several syncs in a row."""
+    await cluster.form({"clustering.raft.snapshot.threshold": 2})
+    victim = await prepare(cluster, role, segment_max_bytes=256)
+    others = cluster.others(victim)
+    async with cluster.client(*others, timeout=60) as client:
+        cluster.disks[victim].slow_down(3)
+        await publish(client, [11], timeout=60)
+        await wait_in_sync(client, *others)
+        await trio.sleep(15)
+        began = world.now()
+        for value in numbers(12, 19):
+            with within(0.2, "an ack does not wait for the slow disk"):
+                await publish(client, [value])
+            await client.cluster.edit_stream(STREAM, retention_max_messages=10**6 + value)
+        assert not leaderships(since=began), leaderships(since=began)
+        assert "disk_slow" in await causes_of(client, victim)
+    cluster.disks[victim].repair()
+    await wait_healthy(cluster)
+    assert await read_replica(victim) == await read_all(cluster) == numbers(1, 19)
 
 
 @scenario
@@ -167,3 +249,36 @@ async def test_busy_publisher_learns_of_a_full_disk_at_once(cluster):
             for future in futures:
                 with pytest.raises(PublishError, match="disk"):
                     await future
+
+
+@scenario
+async def test_late_publish_blames_its_own_partition(cluster):
+    await form_quiet(cluster)
+    async with cluster.client("s1") as client:
+        await client.create_stream(STREAM, partitions=2, replication_factor=2, min_isr=2)
+        await client.cluster.reassign([Move(STREAM, 0, ("s1", "s3")), Move(STREAM, 1, ("s1", "s2"))])
+        await wait_healthy(cluster)
+        await client.cluster.elect(STREAM, leader="s1")
+        await stop(cluster, "s3")
+        await wait_in_sync(client, "s1")
+    with refused(StatusCode.DEADLINE_EXCEEDED, "partition 0 has too few in-sync replicas"):
+        await send("s1", timeout=0.5)
+    cluster.disks["s2"].hang()
+    with refused(StatusCode.DEADLINE_EXCEEDED, "partition 1 is led by s1, which has sent no ack"):
+        await send("s1", partition=1, timeout=0.5)
+
+
+@scenario
+async def test_reader_until_the_end_is_told_of_uncommitted_messages(cluster):
+    await form_quiet(cluster)
+    await prepare(cluster, "s1", min_isr=3)
+    options = subscribe.parser().parse_args([STREAM, "--from", "earliest", "--until-end"])
+    async with cluster.client("s1") as client:
+        with patch.object(CommandOutput, "note") as note, patch.object(CommandOutput, "write"):
+            await subscribe._subscribe(options, client, CommandOutput(as_json=False))
+            note.assert_not_called()
+            await stop(cluster, "s3")
+            await client.publish(STREAM, b"11", ack_policy=AckPolicy.LEADER)
+            with trio.move_on_after(5):
+                await subscribe._subscribe(options, client, CommandOutput(as_json=False))
+    assert "`--partition 0 --to 9` stops before them" in note.call_args.args[0]

@@ -194,6 +194,23 @@ async def test_stalled_calls_make_room_for_a_healthy_one(load, mock_clock, stall
     assert load.ended == [StatusCode.OK, *[StatusCode.UNAVAILABLE] * (3 if shared else 5), StatusCode.OK]
 
 
+async def test_call_that_begins_to_wait_late_in_a_period_ends_no_other_call(load, mock_clock):
+    load.begin(await load.connect(), "Publish", length_prefixed(request(3 * MIB, "sleep")))
+    await settle()
+    await load.advance(mock_clock, 3)
+    load.server.budget.on_shortage()  # begins a period, as a window that cannot grow does
+    await settle()
+    mock_clock.jump(LIMITS.stall_timeout - 0.1)
+    load.begin(await load.connect(), "Publish", length_prefixed(request(3 * MIB)))
+    await settle()
+    mock_clock.jump(0.2)
+    await settle()
+    assert load.ended == []
+    await load.advance(mock_clock, 1)
+    await load.until(lambda: len(load.ended) == 2)
+    assert load.ended == [StatusCode.UNAVAILABLE, StatusCode.OK]
+
+
 async def test_slow_client_keeps_its_reservation(load, mock_clock):
     data = length_prefixed(request(3 * MIB))
     slow = await (await load.connect()).call("PublishAsync")
