@@ -1,9 +1,11 @@
 """What compression saves on each link of a cluster, and that the messages arrive unchanged."""
 
 from collections import Counter
+from contextlib import AsyncExitStack
 
 import pytest
-from virtual_cluster.calls import all_values, create
+import trio
+from virtual_cluster.calls import all_values, create, send
 from virtual_cluster.raw_rpc import open_call
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet
@@ -12,6 +14,7 @@ from virtual_cluster.steps import STREAM, move
 from liftbridge.broker.publishing import supervisor
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_compression import CODECS
 
 VALUES = [b'{"number": %d, "text": "%s"}' % (number, b"the same words " * 20) for number in range(2000)]
 SIZE = sum(map(len, VALUES))
@@ -19,7 +22,7 @@ SIZE = sum(map(len, VALUES))
 
 async def prepare(cluster, **fields):
     """Create a stream that only s2 has, and return the bytes that each machine receives from then on."""
-    await form_quiet(cluster)
+    await form_quiet(cluster, {"cursors.stream.partitions": 1})
     await create("s1", replicationFactor=1, natsCopies={"value": False}, **fields)
     async with cluster.client() as client:
         await move(client, "s2")
@@ -95,3 +98,43 @@ async def test_relayed_subscription_is_compressed(cluster, encoding):
             values += [record.value for record in (await call.receive()).records]
     assert values == VALUES
     assert received["client"] < SIZE / 5
+
+
+@pytest.mark.parametrize("encoding", ["gzip", "zstd"])
+@pytest.mark.parametrize("method", ["SubscribeBatches", "Consume"])
+@scenario
+async def test_waiting_readers_share_the_compression_of_a_commit(cluster, method, encoding):
+    received = await prepare(cluster)
+    metadata = {"liftbridge-compression": encoding, "grpc-accept-encoding": encoding}
+    value = VALUES[0] * 30
+    sizes = []
+    compress = CODECS[encoding].compress
+
+    async def next_values(call):
+        while True:
+            response = await call.receive()
+            if method == "Consume":
+                await call.send(commit=response.id)
+            if response.records:
+                return [record.value for record in response.records]
+
+    async with AsyncExitStack() as stack:
+        calls = []
+        for group in "abc":
+            opening = {"open": {"groupId": group, "streams": [STREAM]}}
+            request = opening if method == "Consume" else {"stream": STREAM, "startPosition": "EARLIEST"}
+            calls.append(
+                await stack.enter_async_context(open_call("s2", method, metadata=metadata, **request))
+            )
+        await send("s2", b"first")
+        assert [await next_values(call) for call in calls] == 3 * [[b"first"]]
+        await trio.sleep(1)
+        received.clear()
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        patch.setattr(
+            CODECS[encoding], "compress", lambda own, data: sizes.append(len(data)) or compress(own, data)
+        )
+        await send("s2", value)
+        assert [await next_values(call) for call in calls] == 3 * [[value]]
+    assert sum(size > len(value) for size in sizes) == 1
+    assert received["client"] < len(value)

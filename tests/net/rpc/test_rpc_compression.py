@@ -21,7 +21,8 @@ from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.protocol.grpc_compression import CODECS, DecompressedTooLargeError
 
 TEXT = b"".join(b'{"user": %d, "page": "/products"}' % number for number in range(300))
-NOISE = random.Random(1).randbytes(5000)
+MUCH_NOISE = random.Random(1).randbytes(100_000)
+NOISE = MUCH_NOISE[:5000]
 MESSAGE = api_pb2.Message(value=TEXT).SerializeToString()
 HEAD = api_pb2.Message(offset=7).SerializeToString()
 ENCODINGS = pytest.mark.parametrize("encoding", CODECS)
@@ -198,6 +199,20 @@ def test_readers_share_one_compression_and_old_results_are_forgotten(encoding, m
         compressor.compress(length_prefixed(bytes(1 << 20)))
     compressor.compress(batch)
     assert sizes.count(len(TEXT)) == 2
+
+
+@pytest.mark.parametrize("content", [MUCH_NOISE, MUCH_NOISE + bytes(50_000)], ids=["random", "shrinks"])
+def test_sending_responses_with_headers_compresses_their_content_once(content, monkeypatch):
+    compressor = MessageCompressor("gzip")
+    sizes = []
+    monkeypatch.setattr(
+        compressor.codec, "compress", lambda data: sizes.append(len(data)) or gzip.compress(data)
+    )
+    batch = length_prefixed(content)
+    for _ in range(100):
+        message = compressor.with_header(HEAD, batch)
+        assert compressor.compress(message) is message
+    assert sizes == [len(content)]
 
 
 @ENCODINGS

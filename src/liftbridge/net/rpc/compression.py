@@ -30,13 +30,16 @@ class MessageCompressor:
         self.codec = CODECS[encoding]()
         self._recent: OrderedDict[int, tuple[bytes, bytes]] = OrderedDict()  # input and result, oldest first
         self._recent_bytes = 0
+        self._last_with_header = b""  # its call sends it next, which must not make a second attempt
 
     def compress(self, messages: bytes) -> bytes:
         """Compress each of these whole length-prefixed messages. Returns `messages` if none has changed."""
         if (known := self._recent.get(id(messages))) is not None:
             return known[1]
-        if len(messages) < MIN_COMPRESSED_BYTES:
+        if len(messages) < MIN_COMPRESSED_BYTES or messages is self._last_with_header:
             return messages
+        if messages[0]:  # compressed for one call, so it must not displace the shared results
+            return self.compress_unshared(memoryview(messages)) or messages
         result = self.compress_unshared(memoryview(messages)) or messages
         self._recent[id(messages)] = (messages, result)
         self._recent_bytes += len(messages) + len(result)
@@ -78,9 +81,12 @@ class MessageCompressor:
         content = memoryview(batch)[PREFIX_SIZE:]
         compressed = self.compress(batch)
         if compressed is batch:
-            return b"".join((PREFIX.pack(0, len(head) + len(content)), head, content))
-        joined = self.codec.join(head, content, memoryview(compressed)[PREFIX_SIZE:])
-        return PREFIX.pack(1, len(joined)) + joined
+            message = b"".join((PREFIX.pack(0, len(head) + len(content)), head, content))
+        else:
+            joined = self.codec.join(head, content, memoryview(compressed)[PREFIX_SIZE:])
+            message = PREFIX.pack(1, len(joined)) + joined
+        self._last_with_header = message
+        return message
 
 
 class Compressors(dict[str, MessageCompressor]):
