@@ -107,11 +107,10 @@ class LogHoles:
         start = self._state.segments.start
         return max((each.next_offset for each in self.damage if each.first_offset == start), default=0)
 
-    def promise(self, committed: int, synced: int, *, trusted: bool) -> ManifestEntry:
-        """Return the log's entry for the manifest, if the offsets below `committed` are committed."""
+    def promise(self, entry: ManifestEntry, committed: int, synced: int, *, trusted: bool) -> ManifestEntry:
+        """Return what replaces the log's `entry`, if the offsets below `committed` are committed."""
         segments = self._state.segments
         promise = self._state.promise
-        entry = promise.entry
         active = segments.active
         start = entry.start
         epochs = entry.epochs

@@ -184,7 +184,7 @@ class Log(LogOffsets):
                 return False
             before = state.promise.entry
             committed = min(committed, self.next_offset)
-            entry = self._holes.promise(committed, self.synced_offset, trusted=trusted)
+            entry = self._holes.promise(before, committed, self.synced_offset, trusted=trusted)
             state.promise.update(entry)
             return entry.synced < entry.committed and entry != before
         finally:

@@ -167,7 +167,7 @@ class Manifest:
         with self._lock:
             before = self._entries.get(key)
             self._entries[key] = entry
-            if entry.trusted:
+            if self._torn and entry.trusted:
                 self._torn.discard(key)
             if before is None or before[3:] != entry[3:]:
                 self._changed[key] = _COMPLETE
