@@ -1,4 +1,4 @@
-"""`benchmarks/throughput.py`, `group_reading.py`, `group_joins.py` and `plain_messages.py`."""
+"""The benchmarks `throughput`, `group_reading`, `group_joins`, `idle_readers` and `plain_messages`."""
 
 import struct
 import subprocess
@@ -81,3 +81,12 @@ def test_member_and_subscriptions_read_all_events(part, monkeypatch, capsys):
 def test_groups_that_start_together_settle(part, monkeypatch, capsys):
     run(part, monkeypatch, "group_joins", "--members", "2", "20", "--partitions=3", "--turns=1")
     assert [row[:2] for row in rows(capsys.readouterr().out, "joins")] == [["3", "2"], ["3", "20"]]
+
+
+def test_idle_readers_of_both_kinds_are_measured(part, monkeypatch, capsys):
+    monkeypatch.setattr(part("idle_readers"), "SETTLE_SECONDS", 0.1)
+    monkeypatch.setattr(part("idle_readers"), "BASELINE_SECONDS", 0.1)
+    arguments = "--readers=4", "--servers=1", "--seconds=0.1", "--group-sizes", "0", "2"
+    run(part, monkeypatch, "idle_readers", *arguments)
+    readers = [row[1] for row in rows(capsys.readouterr().out, "idle readers")]
+    assert readers == ["4 subscribers", "4 members, 2 in a group"]

@@ -137,7 +137,9 @@ class IdleMember(_message.Message):
     def __init__(self, group_id: _Optional[str] = ..., consumer_id: _Optional[str] = ..., instance: _Optional[str] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class LeaseResponse(_message.Message):
-    __slots__ = ("renewed",)
+    __slots__ = ("renewed", "is_in_doubt")
     RENEWED_FIELD_NUMBER: _ClassVar[int]
+    IS_IN_DOUBT_FIELD_NUMBER: _ClassVar[int]
     renewed: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, renewed: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_in_doubt: bool
+    def __init__(self, renewed: _Optional[_Iterable[int]] = ..., is_in_doubt: bool = ...) -> None: ...

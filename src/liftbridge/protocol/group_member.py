@@ -39,7 +39,7 @@ RETRY_DELAY = 2.0
 BATCH_BYTES = 256 * 1024
 # Limits concurrent subscribes and cursor calls. Thousands at once would queue up until they time out.
 MAX_CONCURRENT_PARTITIONS = 64
-_LEASE_FRACTION = 2 / 3  # the rest of the timeout lets the program finish what it has received
+LEASE_FRACTION = 2 / 3  # the rest of the timeout lets the program finish what it has received
 
 
 class Recovery(enum.Enum):
@@ -103,7 +103,7 @@ class Member:
 
     @property
     def lease_duration(self) -> float:
-        return _LEASE_FRACTION * min(self.consumer_timeout, self.handover_timeout)
+        return LEASE_FRACTION * min(self.consumer_timeout, self.handover_timeout)
 
     def has_lease(self, now: float) -> bool:
         return now < self.lease_end
@@ -182,9 +182,7 @@ class Member:
             response.startPending,
         )
         self.failed_heartbeats = 0
-        self._answered_at = now
-        self._informed_until = sent + self.handover_timeout
-        self.lease_end = sent + self.lease_duration if self.cooperative else math.inf
+        self.on_renewed(sent, now)
         self._revoke_unassigned()
         granted = {
             key: OwnedPartition(*key, has_start=response.startsStored)
@@ -192,6 +190,19 @@ class Member:
         }
         self.owned.update(granted)
         return list(granted.values())
+
+    def on_renewed(self, sent: float, now: float) -> None:
+        """Extend the lease, because the coordinator has confirmed the assignment."""
+        self._answered_at = now
+        self._informed_until = sent + self.handover_timeout
+        self.lease_end = sent + self.lease_duration if self.cooperative else math.inf
+
+    def is_settled(self, now: float) -> bool:
+        """Return whether it has its whole share and nothing to report, and its lease is not about to end."""
+        assignment = self.assignment
+        is_changing = assignment.revoked or assignment.incomplete or assignment.start_pending
+        has_time = now + 2 * HEARTBEAT_FRACTION * self.lease_duration <= self.lease_end
+        return has_time and not (is_changing or self.has_released or self.failed_heartbeats)
 
     def on_heartbeat_failed(self, group: tuple[str, int] | None, now: float, *, is_refused: bool) -> Recovery:
         """Decide how to continue.

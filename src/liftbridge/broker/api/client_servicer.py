@@ -34,6 +34,7 @@ from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.groups.consume.cluster_calls import LocalReader
 from liftbridge.broker.groups.consume.handler import ConsumeHandler
+from liftbridge.broker.groups.consume.leases import RENEW
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.partitions.reading import key_reads
@@ -103,7 +104,7 @@ class ApiServicer(PublishServicer):
         forwarder: RpcForwarder,
     ) -> None:
         super().__init__(services)
-        self.consume_calls = ConsumeHandler(services, groups, cursors, self)
+        self.consume_calls = ConsumeHandler(services, tasks, groups, cursors, self)
         self._config = config = services.config
         self._controller = services[ClusterService].controller
         self._streams = services[PartitionService].streams
@@ -115,6 +116,7 @@ class ApiServicer(PublishServicer):
         self._cursors = cursors
         self._groups = groups
         self._heartbeats = GroupHeartbeatHandler(self._controller, groups, group_starts, tasks)
+        services[ClusterService].cluster.requests.serve(RENEW, self._heartbeats.renew)
         self._subscriptions = subscriptions
         self._metadata = metadata
         self.forwarder = forwarder

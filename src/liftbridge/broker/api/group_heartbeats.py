@@ -20,16 +20,20 @@ from typing import NamedTuple
 import trio
 
 from liftbridge.broker.api.group_starts import GroupStartPositionWriter
+from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.groups.changed_groups import changed_groups
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.groups.starts import StreamStart, updated_starts
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, GroupMemberRecord
 from liftbridge.core.metadata.operations import Operation, Revocation
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
+from liftbridge.proto.positions_pb2 import LeaseRequest, LeaseResponse
 from liftbridge.protocol.group_assignments import decode_assignments, encode_assignments
+from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.containment import retrying
 
@@ -90,6 +94,11 @@ class _Group:
             member.joined, granted, member.revoked, incomplete, self.all_cooperative, stored, pending
         )
 
+    def is_known(self, member: GroupMemberRecord, assignment: _Assignment, epoch: int) -> bool:
+        """Return whether a member whose last answer had this epoch knows an assignment."""
+        sent, first_epoch = self.sent.get(member.consumer_id, (None, 0))
+        return assignment == sent and first_epoch <= epoch <= self.record.epoch
+
     def wake_changed(self) -> None:
         for changed, (consumer_id, needs_starts, known) in self.waiting.items():
             member = self.record.members.get(consumer_id) if self.is_coordinated else None
@@ -103,7 +112,7 @@ class _Group:
 
 
 class GroupHeartbeatHandler:
-    """The handler of `FetchConsumerGroupAssignments`."""
+    """The handler of `FetchConsumerGroupAssignments`, and of other servers' renewals of leases."""
 
     def __init__(
         self,
@@ -150,6 +159,27 @@ class GroupHeartbeatHandler:
             group.sent[member.consumer_id] = assignment, group.record.epoch
         return _response(assignment, group.record.epoch, is_extended=member.is_cooperative or needs_starts)
 
+    async def renew(self, request: LeaseRequest) -> LeaseResponse:
+        """Count a heartbeat for each member, and name those whose assignment has not changed.
+
+        The others learn the reason from a heartbeat of their own (`groups/consume/leases.py`).
+        """
+        with trio.move_on_after(CONFIRM_TIMEOUT) as confirming:
+            await self._controller.wait_current()
+        if confirming.cancelled_caught:
+            return LeaseResponse(is_in_doubt=True)
+        response = LeaseResponse()
+        needs_starts = self._writer.is_supported
+        async for index, idle in in_slices(enumerate(request.members)):
+            try:
+                member = self._manager.assignments(idle.group_id, idle.consumer_id, idle.epoch, idle.instance)
+            except (MetadataError, WrongServerError):
+                continue
+            group = self._groups[idle.group_id]
+            if group.is_known(member, group.assignment(member, needs_starts), idle.epoch):
+                response.renewed.append(index)
+        return response
+
     def _current(
         self, request: api_pb2.FetchConsumerGroupAssignmentsRequest
     ) -> tuple[_Group, GroupMemberRecord]:
@@ -162,8 +192,7 @@ class GroupHeartbeatHandler:
     ) -> None:
         group, member = self._current(request)
         assignment = group.assignment(member, needs_starts)
-        sent, first_epoch = group.sent.get(member.consumer_id, (None, 0))
-        if assignment != sent or not first_epoch <= request.epoch <= group.record.epoch:
+        if not group.is_known(member, assignment, request.epoch):
             return
         changed = trio.Event()
         group.waiting[changed] = _WaitingHeartbeat(member.consumer_id, needs_starts, assignment)

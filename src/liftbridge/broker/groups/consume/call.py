@@ -20,8 +20,10 @@ import trio
 from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, is_temporary
 from liftbridge.broker.groups.consume.feed import PartitionFeed
+from liftbridge.broker.groups.consume.leases import LeaseRenewer
 from liftbridge.broker.groups.consume.responses import ResponseQueue
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
+from liftbridge.broker.periodic import Ticker
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.validation import shown
 from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
@@ -41,7 +43,6 @@ DEFAULT_TIMEOUT = 60.0
 HANDOVER_TIMEOUT_MS = 0xFFFFFFFF
 # A client with a huge timeout must not keep its partitions for days after it has crashed.
 MAX_WORK_TIMEOUT = 900.0
-HEARTBEAT_INTERVAL = 5.0
 CHECKPOINT_INTERVAL = 1.0
 # How long positions are retried before that counts as a failure. It covers a failover of the cursors' leader.
 _FAILOVER_TIMEOUT = 6.0
@@ -71,12 +72,16 @@ class ConsumeCall:
         settings: api_pb2.ConsumeOpen,
         only: SubscriptionFilter,
         groups: ConsumerGroupManager,
+        leases: LeaseRenewer,
+        ticker: Ticker,
         cluster: ClusterCalls,
     ) -> None:
         self.ended = trio.Event()
         self._settings = settings
         self._filter = only
         self._groups = groups
+        self._leases = leases
+        self._ticker = ticker
         self._cluster = cluster
         self._member = cluster.member
         self._timeout = settings.timeoutMs / 1000 or DEFAULT_TIMEOUT
@@ -175,11 +180,27 @@ class ConsumeCall:
     # The end of the call.
 
     async def _watch(self, member_tasks: trio.CancelScope) -> None:
-        """Send heartbeats to the client, and cancel the member when the call has to end."""
-        responses = self._responses
+        """Have heartbeats sent to the client, and cancel the member when the call has to end."""
         with trio.move_on_after(self._member.lease_duration):
             await self._changed.wait()  # for the first assignment
-        heartbeat_at = 0.0
+        self._on_tick()
+        self._ticker.add(self._on_tick)
+        try:
+            await self._wait_for_end()
+        finally:
+            self._ticker.remove(self._on_tick)
+        member_tasks.cancel()
+
+    def _on_tick(self) -> None:
+        """Send an idle client a heartbeat, and have any other call checked."""
+        has_lease = self._member.has_lease(trio.current_time())
+        if self._failure is not None or self._responses.waiting_since is not None or not has_lease:
+            self._changed.set()
+        elif not self._member.assignment.start_pending:
+            self._responses.add(ConsumeResponse(kind=ConsumeResponse.HEARTBEAT))
+
+    async def _wait_for_end(self) -> None:
+        responses = self._responses
         while True:
             now = trio.current_time()
             if self._is_overdue:
@@ -196,18 +217,13 @@ class ConsumeCall:
                 break
             if self._failure is not None and (not responses.records or now >= self._drain_deadline):
                 break
-            if now >= heartbeat_at:
-                heartbeat_at = now + HEARTBEAT_INTERVAL
-                if responses.waiting_since is None and not self._member.assignment.start_pending:
-                    responses.add(ConsumeResponse(kind=ConsumeResponse.HEARTBEAT))
             since = responses.waiting_since or now
             if now >= since + responses.window.stall_timeout:
                 responses.window.on_stall()
                 responses.room.set()
             commit_deadline = since + min(self._timeout, responses.window.stall_timeout)
-            with trio.move_on_at(min(commit_deadline, heartbeat_at, self._drain_deadline)):
+            with trio.move_on_at(min(commit_deadline, self._drain_deadline)):
                 await self._changed.wait()
-        member_tasks.cancel()
 
     @property
     def _is_overdue(self) -> bool:
@@ -266,6 +282,8 @@ class ConsumeCall:
 
     async def _heartbeat(self) -> list[OwnedPartition]:
         member = self._member
+        with trio.CancelScope() as self._waiting_heartbeat:
+            await self._leases.hold(member)
         sent = trio.current_time()
         request = member.next_heartbeat(sent)
         with trio.CancelScope() as scope:

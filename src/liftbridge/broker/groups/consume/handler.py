@@ -17,9 +17,11 @@ from liftbridge.broker.groups.consume.call import (
     stopping_error,
 )
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, LocalHandlers
+from liftbridge.broker.groups.consume.leases import LeaseRenewer
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.internal_streams.cursor_batches import CursorBatchRouter
 from liftbridge.broker.internal_streams.cursors import CursorStore
+from liftbridge.broker.periodic import Ticker
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import HANDOVER_LEVEL
 from liftbridge.net.rpc import RpcRequest
@@ -27,7 +29,10 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.group_member import Member
 from liftbridge.protocol.metadata_errors import invalid
+from liftbridge.util.containment import retrying
 
+HEARTBEAT_INTERVAL = 5.0  # of the responses to an idle client
+_HEARTBEAT_STEP = 0.25
 # How long a stopping server waits for its clients to commit what they have received.
 DRAIN_TIMEOUT = 25.0
 _STORE_TIMEOUT = 3.0  # and then for their positions to be stored
@@ -40,6 +45,7 @@ class ConsumeHandler:
     def __init__(
         self,
         services: ServiceRegistry,
+        tasks: trio.Nursery,
         groups: ConsumerGroupManager,
         cursors: CursorStore,
         local: LocalHandlers,
@@ -47,7 +53,12 @@ class ConsumeHandler:
         self._access = services[AccessControlService]
         self._controller = services[ClusterService].controller
         self._groups = groups
-        self._cursors = CursorBatchRouter(cursors, services[ClusterService].cluster.requests)
+        requests = services[ClusterService].cluster.requests
+        self._cursors = CursorBatchRouter(cursors, requests)
+        self._leases = LeaseRenewer(self._controller, requests, groups.consumer_timeout / 1e9)
+        self._ticker = Ticker(HEARTBEAT_INTERVAL, _HEARTBEAT_STEP)
+        tasks.start_soon(retrying, "group", self._leases.run)
+        tasks.start_soon(retrying, "group", self._ticker.run)
         self._local = local
         self._calls: dict[ConsumeCall, None] = {}
         self._is_stopping = False
@@ -68,7 +79,9 @@ class ConsumeHandler:
                 raise stopping_error()
             member = _member_of(first.open)
             cluster = ClusterCalls(self._controller, self._cursors, self._local, request, member)
-            call = ConsumeCall(first.open, _filter_of(first.open), self._groups, cluster)
+            call = ConsumeCall(
+                first.open, _filter_of(first.open), self._groups, self._leases, self._ticker, cluster
+            )
             self._calls[call] = None
             stack.callback(self._calls.pop, call)
             await call.run(requests)
