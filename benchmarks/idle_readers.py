@@ -4,7 +4,7 @@
 
 The group size 0 stands for plain subscribers. The readers are spread over all servers, and no messages are
 published. Each measurement has new servers, without busy polling. The figures are sums over the servers,
-less what they use without readers. A call that fails ends the benchmark.
+and the CPU time is a share of one core. A call that fails ends the benchmark.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from liftbridge.proto import api_pb2
 
 CONFIG = {"busy.polling": False, "cursors.stream.partitions": 1}
 READERS_PER_WAVE = 100
-SETTLE_SECONDS = 6.0  # for the handovers after the last join
-BASELINE_SECONDS = 3.0
+SETTLE_SECONDS = 6.0  # before a measurement
+BASELINE_SECONDS = 5.0
 
 
 async def _member(channel: grpc.aio.Channel, group: str, name: str, started: asyncio.Event) -> None:
@@ -68,7 +68,7 @@ async def _measure(
 ) -> list[str]:
     async with connect(servers[0].address) as client:
         await client.create_stream(STREAM, partitions=options.partitions, replication_factor=len(servers))
-    await asyncio.sleep(BASELINE_SECONDS)  # so that the start of the servers is not counted
+    await asyncio.sleep(SETTLE_SECONDS)  # so that the start of the servers is not counted
     base_cpu, base_memory = await _usage(servers, BASELINE_SECONDS)
     channels = [
         grpc.aio.insecure_channel(servers[number % len(servers)].address, CHANNEL_OPTIONS)
@@ -101,7 +101,7 @@ async def _measure(
         await asyncio.gather(*tasks, *(channel.close() for channel in channels), return_exceptions=True)
     kind = f"members, {group_size:,} in a group" if group_size else "subscribers"
     each = (memory - base_memory) / options.readers
-    return [str(len(servers)), f"{options.readers:,} {kind}", f"{cpu - base_cpu:.1%}", f"{each:.0f}"]
+    return [str(len(servers)), f"{options.readers:,} {kind}", f"{base_cpu:.1%}", f"{cpu:.1%}", f"{each:.0f}"]
 
 
 def _row(count: int, group_size: int, options: argparse.Namespace) -> list[str]:
@@ -123,7 +123,7 @@ def main() -> None:
     options = parser.parse_args()
     facts = machine.describe()
     rows = [_row(count, size, options) for count in options.servers for size in options.group_sizes]
-    head = ["servers", "idle readers", "share of a core", "KiB for each"]
+    head = ["servers", "idle readers", "CPU without them", "CPU with them", "KiB for each"]
     print(f"### idle readers\n\n{table(head, rows)}\n{machine_line(facts)}")
 
 

@@ -151,7 +151,7 @@ class CursorStore:
                 refusals = self._refusals(batch, cursors)
             return {key: cursor for key, cursor in cursors.items() if key not in refusals}
 
-        if not all(cursor.stream_created for cursor in cursors.values()):
+        if "" in {cursor.stream_created for cursor in cursors.values()}:
             await self._leading(number)  # another server would refresh in vain
             await self._refresh_metadata()  # the position belongs to the stream that now has this name
         try:
@@ -250,6 +250,7 @@ class CursorStore:
                     except MessageNotStoredError as error:
                         if self._state.partition(CURSORS_STREAM, number).paused:
                             continue  # it was paused meanwhile, and `receiving` resumes it
+                        await self._partitions.receiving(number)  # its error says more, if there is one
                         raise _not_stored(error) from error
                     return
 
@@ -310,9 +311,10 @@ class CursorStore:
         is_member = (
             not batch.instance or group_id == batch.cursor_id or self._may_store(group, batch.instance)
         )
+        streams = self._state.streams
         refusals: dict[bytes, Status] = {}
         for key, cursor in cursors.items():
-            stream = self._state.streams.get(cursor.stream)
+            stream = streams.get(cursor.stream)
             if cursor.stream_created and (stream is None or cursor.stream_created != str(stream.creation_ns)):
                 text = f"the position belongs to a stream {shown(cursor.stream)} that was deleted"
                 refusals[key] = ErrorStatus(Reason.STREAM_DELETED, text)
@@ -374,21 +376,26 @@ class CursorStore:
 
     def by_partition(self, batch: CursorBatch) -> dict[int, dict[bytes, BatchedCursor]]:
         """Divide cursors among the partitions of `__cursors`. Raises RpcFailedError."""
+        cursors = {cursor_key(each.stream, each.partition, batch.cursor_id): each for each in batch.cursors}
+        count = len(self._stream().partitions)
         divided: dict[int, dict[bytes, BatchedCursor]] = {}
-        for cursor in batch.cursors:
-            key = cursor_key(cursor.stream, cursor.partition, batch.cursor_id)
-            divided.setdefault(self._find(key)[1], {})[key] = cursor
+        for key, cursor in cursors.items():
+            divided.setdefault(zlib.crc32(key) % count, {})[key] = cursor
         return divided
 
     def _find(self, key: bytes) -> tuple[StreamRecord, int]:
         """Return the stream `__cursors` and the partition that stores a key."""
+        cursors = self._stream()
+        return cursors, zlib.crc32(key) % len(cursors.partitions)
+
+    def _stream(self) -> StreamRecord:
         cursors = self._state.streams.get(CURSORS_STREAM)
         if cursors is None:
             raise rpc_error(
                 Reason.CURSORS_DISABLED,
                 f"cursors are off, there is no stream {CURSORS_STREAM}; {ENABLE_CURSORS_ADVICE}",
             )
-        return cursors, zlib.crc32(key) % len(cursors.partitions)
+        return cursors
 
     async def _leading(self, number: int) -> PartitionReplica:
         try:
