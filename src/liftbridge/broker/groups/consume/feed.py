@@ -22,6 +22,7 @@ from liftbridge.broker.forwarding.relay import ResponseRelay
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, LocalReader, is_temporary
 from liftbridge.broker.groups.consume.responses import ResponseQueue, header_of
 from liftbridge.broker.partitions.reading.availability import serves_member
+from liftbridge.broker.partitions.reading.subscriptions import FOLLOWER_TIMEOUT
 from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import shown
@@ -181,7 +182,7 @@ class PartitionFeed(RecordSender):
         """Read the partition. Before the announcement, this only ends the earlier owner's subscription."""
         local = LocalReader(self, self._read_local)
         while True:
-            if self._follower_serves():
+            if self._follower_serves() and await self._refresh_metadata():
                 with suppress(RpcFailedError):  # the leader serves the member, or has the definite error
                     await self._cluster.subscribe_to_follower(self._request(), local)
                     return
@@ -203,6 +204,13 @@ class PartitionFeed(RecordSender):
             return False  # only the leader can end the subscription of an earlier owner
         follower = self._cluster.follower(*self._owned.key)
         return follower is not None and serves_member(follower, max(self._last + 1, 0))
+
+    async def _refresh_metadata(self) -> bool:
+        """Return whether the follower has learned of all erasures, purges and skips so far."""
+        with trio.move_on_after(FOLLOWER_TIMEOUT):
+            await self._cluster.controller.wait_current()
+            return True
+        return False
 
     async def _await_follower(self, relay: trio.CancelScope) -> None:
         """Cancel the relay when this server's replica can serve the member."""
