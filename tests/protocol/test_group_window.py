@@ -1,5 +1,7 @@
 """The window of a group member, with handlers that have a cost for each batch and for each record."""
 
+import math
+
 import pytest
 
 from liftbridge.protocol.group_window import WorkWindow
@@ -52,3 +54,18 @@ def test_window_of_the_client_is_kept():
     window = WorkWindow(60, fixed_records=3000)
     assert set(batch_sizes(window, 0, 1)) == {1000}
     assert window.max_records == 3000
+
+
+def test_commits_that_arrive_together_measure_each_batch():
+    window = WorkWindow(60)
+    batch_sizes(window, 0, 1e-6)
+    window.on_commit(4, 4, 1, has_more=False, commits=4)
+    assert (window.batch_records, window.max_batches) == (4, 12)
+    assert window.stall_timeout == math.inf
+
+
+def test_fewer_commits_than_batches_show_a_collecting_client():
+    window = WorkWindow(60)
+    window.on_commit(4, 4, 1, commits=3)
+    assert window.stall_timeout < 60
+    assert window.max_batches == 1000

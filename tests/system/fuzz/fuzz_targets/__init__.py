@@ -19,6 +19,7 @@ NAMES = (
     "roundtrip",
     "acks",
     "parts",
+    "consume",
     "replication",
     "http2",
     "headers",
