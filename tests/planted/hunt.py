@@ -11,6 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from follower_reads import FOLLOWER_READS
 from keyed_streams import KEYED_STREAMS
 from ordered_queues import ORDERED_QUEUES
 from planted_bug import ROOT, Bug, built
@@ -20,7 +21,14 @@ from reverted_fixes import REVERTED_FIXES
 
 BUGS = {
     bug.name: bug
-    for bug in (*REPEATED_MESSAGES, *REVERTED_FIXES, *KEYED_STREAMS, *ORDERED_QUEUES, *PUBLISH_LANES)
+    for bug in (
+        *REPEATED_MESSAGES,
+        *REVERTED_FIXES,
+        *KEYED_STREAMS,
+        *ORDERED_QUEUES,
+        *PUBLISH_LANES,
+        *FOLLOWER_READS,
+    )
 }
 FOUND = 1  # the exit status of both pytest and the search
 

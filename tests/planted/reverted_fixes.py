@@ -95,7 +95,7 @@ REVERTED_FIXES = (
         [
             Edit(
                 "broker/partitions/service.py",
-                "if problem is None and not unlinked and not has_marked:",
+                "if not (is_unfit or unlinked or has_marked):",
                 "if True:",
             )
         ],

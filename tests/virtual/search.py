@@ -3,7 +3,7 @@
     matrix   every fault against every role, alone and with a restart of the other servers, and then all pairs
     random   random runs, without end
     damage   damaged files, with and without replicas that leave, in every combination of three choices
-    groups   a consumer group with slow, hung and failing members while servers fail, without end
+    groups   members that are slow, hang, fail or read from followers while servers fail, without end
     nats     plain messages for two streams while NATS servers and servers fail, without end
     isolation  producers beside a slow, full or dead server, with expiring tokens, without end
     all      the single faults of the leader, and then all of these but damage in turn
@@ -76,7 +76,9 @@ def damage_runs(seed: int) -> Iterator[Run]:
 
 def group_runs(seed: int) -> Iterator[Run]:
     for each in itertools.count(seed * 10**6):
-        if each % 4:
+        if each % 2:
+            yield Run(groups.__name__, "test_committed_log", groups.draw_log_case(random.Random(each)), each)
+        elif each % 8:
             yield Run(groups.__name__, "test_real_handlers", groups.draw_case(random.Random(each)), each)
         else:
             yield Run(groups.__name__, "test_lagging_group", {"members": "all", "faults": "3"}, each)

@@ -3,29 +3,34 @@
 Two healthy members never handle one partition at once or in turns, no stored position passes an unhandled
 message, and all messages are handled in the end. `test_lagging_group` has every fault, and allows repeats.
 In `test_real_handlers`, servers only restart, so healthy members must also repeat nothing.
+In `test_committed_log`, each server has members, which must see exactly the committed log.
 """
 
 import itertools
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
+from virtual_cluster import servers
+from virtual_cluster.damage import damage_files
 from virtual_cluster.faults import (
     DISK_FAULTS,
     FAULTS,
     NETWORK_FAULTS,
     OTHER_FAULTS,
     PROCESS_FAULTS,
+    copy_disks,
     let_time_pass,
 )
 from virtual_cluster.group_ledger import GroupLedger
+from virtual_cluster.group_log import CommittedLog, LogMember, RereadingMember, replica_of
 from virtual_cluster.group_members import DEFAULT_KINDS, KINDS, MESSAGES, DefaultStubMember
 from virtual_cluster.group_stream import GroupStream
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.steps import until, wait_healthy, within
+from virtual_cluster.steps import STREAM, until, wait_healthy, within
 from virtual_cluster.world import world
 
-from liftbridge.client import Timestamp
+from liftbridge.client import AckPolicy, RpcError, Timestamp
 
 MAX_MEMBERS = 5
 FINISH_SECONDS = 150  # longer than a handler hangs, and than a vanished member keeps its partitions
@@ -129,8 +134,8 @@ async def checked_group(cluster, kinds, paces, **settings):
 
 async def cause_faults(cluster):
     names = [*PROCESS_FAULTS, *PROCESS_FAULTS, *NETWORK_FAULTS, *DISK_FAULTS, *OTHER_FAULTS]
-    servers = world.choices.sample(cluster.names, world.choices.choice((1, 1, 2)))
-    faults = {server: world.choices.choice(names) for server in servers}
+    victims = world.choices.sample(cluster.names, world.choices.choice((1, 1, 2)))
+    faults = {server: world.choices.choice(names) for server in victims}
     for server, name in faults.items():
         world.log(f"fault {name} of {server}")
         FAULTS[name].begin(cluster, server)
@@ -230,3 +235,105 @@ async def test_real_handlers(cluster, members, pace, start, events):
             with within(FINISH_SECONDS + 10 * slowest, f"the lag falls from {stream.lag} to {goal:.0f}"):
                 await until(lambda: stream.lag <= goal)
             producer.cancel_scope.cancel()
+
+
+class LogEpisodes:
+    """What happens to the replicas of the stream. Only one is damaged, so no message is lost."""
+
+    NAMES = ("failover", "truncation", "election", "faults", "damage", "restart_with_damage", "late_metadata")
+
+    def __init__(self, cluster, client, replicas):
+        self._cluster = cluster
+        self._client = client
+        self._replicas = replicas
+        self._damaged = world.choices.choice(replicas)
+
+    async def failover(self):
+        fault = FAULTS[world.choices.choice(list(PROCESS_FAULTS))]
+        fault.begin(self._cluster, leader := await servers.leader(self._cluster))
+        await trio.sleep(world.choices.uniform(1, 10))
+        fault.end(self._cluster, leader)
+
+    async def truncation(self):
+        """Cut off the leader, and with five servers a follower too, which copies what is never committed."""
+        cluster = self._cluster
+        minority = [await servers.leader(cluster)]
+        if len(cluster.names) == 5:
+            minority.append(world.choices.choice([name for name in self._replicas if name not in minority]))
+        for name in minority:
+            cluster.network.cut(name, *cluster.others(*minority))
+        await trio.sleep(world.choices.uniform(3, 12))
+        cluster.network.heal()
+
+    async def election(self):
+        with suppress(RpcError):
+            await self._client.cluster.elect(STREAM, leader=world.choices.choice(self._replicas))
+
+    async def faults(self):
+        await cause_faults(self._cluster)
+
+    async def damage(self):
+        directory = self._cluster.directories[self._damaged]
+        log = directory / f"streams/{replica_of(self._cluster, self._damaged).stream.stream_id}/0"
+        file = world.choices.choice(("first-segment", "middle-segment", "last-segment"))
+        damage_files(directory, [log], file, "flip-middle", [])
+        await trio.sleep(8)
+
+    async def restart_with_damage(self):
+        FAULTS["damaged-logs"].begin(self._cluster, self._damaged)
+        await let_time_pass()
+        FAULTS["damaged-logs"].end(self._cluster, self._damaged)
+
+    async def late_metadata(self):
+        """Let a replica learn late of erasures and purges."""
+        cluster = self._cluster
+        controller = await servers.controller(cluster)
+        cluster.network.cut(
+            controller, world.choices.choice([name for name in self._replicas if name != controller])
+        )
+        await trio.sleep(world.choices.uniform(2, 10))
+        cluster.network.heal()
+
+
+def draw_log_case(choices):
+    """Return arguments of `test_committed_log`."""
+    return {"size": choices.choice("35"), "episodes": ",".join(choices.choices(LogEpisodes.NAMES, k=4))}
+
+
+@pytest.mark.parametrize(("size", "episodes"), [("3", "damage,failover"), ("5", "truncation")])
+@scenario
+async def test_committed_log(cluster, size, episodes):
+    """Of five servers, one has no replica."""
+    await cluster.form(size=int(size))
+    await wait_healthy(cluster)
+    async with cluster.client() as client, trio.open_nursery() as readers:
+        settings = {"replication_factor": min(int(size), 4), "min_isr": 2, "segment_max_bytes": 4000}
+        await client.create_stream(STREAM, **settings)
+        replicas = (await client.partition(STREAM)).replicas
+        events = LogEpisodes(cluster, client, replicas)
+        log = CommittedLog(cluster, client)
+        members = [LogMember(cluster, log, name, f"at-{name}") for name in cluster.names]
+        rereading = [RereadingMember(cluster, log, name, f"re-{name}") for name in cluster.names]
+        for run in log.observe, *(member.run for member in members + rereading):
+            readers.start_soon(run)
+        async with trio.open_nursery() as writers:
+            writers.start_soon(log.produce)
+            writers.start_soon(log.remove_messages)
+            await trio.sleep(5)
+            copy_disks(cluster)
+            for name in episodes.split(","):
+                world.log(f"episode {name}")
+                await getattr(events, name)()
+                await wait_healthy(cluster)
+                await let_time_pass()
+            writers.cancel_scope.cancel()
+        await trio.sleep(10)  # for the calls that were cancelled
+        last = await client.publish(STREAM, b"last", ack_policy=AckPolicy.ALL)
+        with within(FINISH_SECONDS, "all members reach the end, and read from their own replicas"):
+            await until(lambda: all(member.next_offset > last.offset for member in members))
+            await until(lambda: len(log.values) > last.offset)
+            await until(lambda: all(replica_of(cluster, name).subscribers for name in replicas))
+        await log.check()
+        readers.cancel_scope.cancel()
+    world.log(str(dict(log.counts)))
+    assert log.counts["from followers"], "no member has read from a follower"

@@ -1,0 +1,30 @@
+"""Bugs in reads from followers. No test is named for them, because the search must notice them."""
+
+from planted_bug import Bug, Edit
+
+FOLLOWER_READS = (
+    Bug(
+        "follower-read-past-the-high-watermark",
+        [
+            Edit(
+                "broker/partitions/reading/subscriptions.py",
+                "        limit = partition.replica_log.high_watermark + 1\n",
+                "        limit = partition.replica_log.high_watermark + 1\n"
+                "        if subscription.followed_epoch is not None:\n"
+                "            limit = log.next_offset\n",
+            )
+        ],
+    ),
+    Bug(
+        "follower-sends-past-the-high-watermark",
+        [
+            Edit(
+                "native/replication/delivery.pxi",
+                "        limit = replica_log.high_watermark + 1\n",
+                "        limit = replica_log.high_watermark + 1\n"
+                "        if PLANTED and not leads:\n"
+                "            limit = replica_log._log.next_offset\n",
+            )
+        ],
+    ),
+)
