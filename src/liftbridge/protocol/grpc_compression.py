@@ -1,7 +1,7 @@
 """gRPC's message compression with gzip and zstd, for the server, the client and the links between servers.
 
 A compressed message is one gzip member or one Zstandard frame. `join` puts an uncompressed head before such a
-message, and the result is two frames with zstd.
+message, and the result is two frames with zstd, which gRPC's libraries accept but `decompress` does not.
 
 Invariants:
 - `decompress` never holds much more than `limit` bytes of output, whatever sizes the input declares.
@@ -14,7 +14,10 @@ from __future__ import annotations
 
 import struct
 import zlib
+from contextlib import suppress
 from typing import Protocol
+
+from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 
 COMPRESSION_METADATA = "liftbridge-compression"
 """The metadata entry in which a caller lists the encodings that it wants for responses, best first."""
@@ -41,8 +44,8 @@ class DecompressedTooLargeError(ValueError):
 class MessageCodec(Protocol):
     """One `grpc-encoding`. An instance belongs to one thread."""
 
-    max_ratio: int
-    """No input expands by more than this factor."""
+    def max_size(self, head: bytes, length: int) -> int:
+        """Return an upper bound for the content of `length` compressed bytes that begin with `head`."""
 
     def compress(self, content: bytes | memoryview) -> bytes: ...
 
@@ -54,7 +57,8 @@ class MessageCodec(Protocol):
 
 
 class GzipCodec:
-    max_ratio = 1032
+    def max_size(self, head: bytes, length: int) -> int:
+        return 1032 * length  # deflate cannot compress any input further
 
     def compress(self, content: bytes | memoryview) -> bytes:
         compressor = zlib.compressobj(_LEVEL, wbits=_GZIP_FORMAT)
@@ -88,14 +92,18 @@ class GzipCodec:
 
 
 class ZstdCodec:
-    max_ratio = _ZSTD_BLOCK_BYTES // 4  # a block that repeats one byte takes four
-
     def __init__(self) -> None:
         import zstandard  # only those who use zstd pay for the import
 
         self._zstandard = zstandard
         self._compressor = zstandard.ZstdCompressor(level=_LEVEL)
         self._decompressor = zstandard.ZstdDecompressor(max_window_size=_MAX_ZSTD_WINDOW)
+
+    def max_size(self, head: bytes, length: int) -> int:
+        with suppress(self._zstandard.ZstdError):
+            if (declared := self._zstandard.frame_content_size(head)) > 0:
+                return declared
+        return length * _ZSTD_BLOCK_BYTES // 4  # a block that repeats one byte takes four
 
     def compress(self, content: bytes | memoryview) -> bytes:
         return self._compressor.compress(content)
@@ -138,3 +146,19 @@ def compress_if_smaller(codec: MessageCodec, content: bytes | memoryview) -> byt
         return None
     compressed = codec.compress(content)
     return compressed if len(compressed) <= len(content) - len(content) // 16 else None
+
+
+def compress_messages(codec: MessageCodec, messages: memoryview) -> bytes | None:
+    """Compress those whole length-prefixed messages that shrink. Returns None if there are none."""
+    parts: list[bytes | memoryview] = []
+    copied = end = 0
+    while len(messages) - end > MIN_COMPRESSED_BYTES:
+        start = end
+        is_compressed, length = PREFIX.unpack_from(messages, start)
+        end += PREFIX_SIZE + length
+        if is_compressed or length < MIN_COMPRESSED_BYTES or end > len(messages):
+            continue
+        if compressed := compress_if_smaller(codec, messages[start + PREFIX_SIZE : end]):
+            parts += (messages[copied:start], PREFIX.pack(1, len(compressed)), compressed)
+            copied = end
+    return b"".join((*parts, messages[copied:])) if parts else None

@@ -335,7 +335,7 @@ class ApiServicer(PublishServicer):
     def _check_reader(
         self, partition: PartitionReplica, input_message: api_pb2.SubscribeRequest, *, is_consume: bool
     ) -> None:
-        """Raise RpcFailedError unless this replica may serve this subscriber."""
+        """Raise RpcFailedError unless this replica may serve this subscriber. `Consume` may use followers."""
         if not (partition.readable if input_message.readISRReplica else partition.serves_as_leader):
             raise unavailable_error(partition)
         if input_message.consumer.groupId:

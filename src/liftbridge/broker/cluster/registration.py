@@ -125,7 +125,9 @@ class BrokerRegistrationTask:
                     # The registration succeeded, but `epoch` stays None until this server has applied it. Use
                     # the longest delay, to avoid registering again in the meantime.
                     backoff = ExponentialBackoff(MAX_RETRY_DELAY, MAX_RETRY_DELAY)
-                await trio.sleep(backoff.next_delay())
+                await self._controller.wait_until(
+                    lambda: not self._needs_registration(), backoff.next_delay()
+                )
             else:
                 with trio.move_on_at(next_check(POLL_INTERVAL)):
                     await self._changed.wait()

@@ -273,5 +273,6 @@ class UpstreamConnectionPool:
                 connection.ping()
             last_received = connection.last_received
             await trio.sleep(tick)
-            silence = silence + tick if connection.last_received == last_received else tick
+            is_silent = connection.has_calls and connection.last_received == last_received
+            silence = silence + tick if is_silent else tick
         connection.close("the server does not answer any more")

@@ -15,6 +15,9 @@ leader of the partition compares the group epochs of the subscriptions:
 A group that nobody has joined has no assignment. Subscriptions that name such a group are compared only by
 their epochs. Once a member joins, its subscriptions replace them whatever their epochs.
 
+A member that reads from a follower is checked there, and ends only subscriptions on that server. It does so
+only in groups whose members hand their partitions over (`consume/feed.py`).
+
 The fencing table has one entry for each open subscription of a group. Delivery works as usual, except that a
 member waits for messages in its own cancel scope.
 

@@ -184,7 +184,11 @@ class CursorStore:
                 with trio.move_on_after(STORING_POLL_INTERVAL):
                     await leader.waiters.wait()
             elif await _is_committed(leader, role, offset + len(records)):
-                break
+                if not leader.stream.guarantees.unclean_election:
+                    break
+                await self._refresh_metadata()  # a replica that was out of sync may have taken over
+                if not role.ended:
+                    break
         # This only saves a log read: the index catches up with the log before every fetch.
         if (index := self._indexes.get(number)) is not None and index.is_of(leader):
             index.stored(offset, [record[:2] for record in records])

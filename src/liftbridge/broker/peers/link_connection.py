@@ -31,10 +31,6 @@ from . import link_limits
 from .model import HandshakeError, LinkError, LinkRefusalReason
 
 _LIMITS = RpcLimits(max_frame_size=64 * link_limits.KIB)
-_REASON_OF_RESET: dict[int, Reason] = {
-    Http2ErrorCode.REFUSED_STREAM: Reason.UNAVAILABLE,
-    Http2ErrorCode.CANCEL: Reason.CANCELLED,
-}
 
 
 class OutgoingStream(Http2MessageStream):
@@ -205,6 +201,10 @@ class LinkConnection:
         limit = min(max_calls, max(self._max_calls - 1, 1))
         return self.error is None and not self._retired_because and len(self._streams) < limit
 
+    @property
+    def has_calls(self) -> bool:
+        return bool(self._streams)
+
     def call(
         self, kind: type[Stream], path: str, metadata: Mapping[str, str], timeout: float | None = None
     ) -> Stream:
@@ -306,9 +306,9 @@ class LinkConnection:
             if flags & http2.END_STREAM:
                 self._on_status(stream)
         elif kind == http2.RST_STREAM:
-            code = http2.parse_uint32(payload, "RST_STREAM")
+            code = http2.parse_uint32(payload, "RST_STREAM")  # a proxy sends any code if the server dies
             text = f"{self.address} has reset the call with the HTTP/2 error {code}"
-            self._end_call(stream, RpcError.of(_REASON_OF_RESET.get(code, Reason.INTERNAL), text))
+            self._end_call(stream, UnavailableError.of(Reason.UNAVAILABLE, text))
 
     def _on_header_frame(self, kind: int, flags: int, stream_id: int, fragment: http2.Buffer) -> None:
         if kind == http2.HEADERS:

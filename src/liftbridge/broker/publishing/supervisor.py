@@ -138,8 +138,7 @@ class LaneSupervisor:
         if stream is None or (writers := self._transport.writers.get(leader)) is None:
             return None
         is_compressed = (stream.settings.compression or self._default_compression) != "none"
-        broker = self._state.brokers.get(leader)
-        can_expand = broker is not None and broker.feature_level >= COMPRESSED_FRAMES_LEVEL
+        can_expand = self._state.in_effect(COMPRESSED_FRAMES_LEVEL)  # no server can be rolled back then
         return writers.compressing if is_compressed and can_expand else writers.plain
 
     def explain_timeout(self, lane: PublishLane) -> str:

@@ -8,13 +8,7 @@ servers and proxies get gzip.
 from __future__ import annotations
 
 from liftbridge.protocol import http2
-from liftbridge.protocol.grpc_compression import (
-    CODECS,
-    COMPRESSION_METADATA,
-    MIN_COMPRESSED_BYTES,
-    compress_if_smaller,
-)
-from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
+from liftbridge.protocol.grpc_compression import CODECS, COMPRESSION_METADATA, compress_messages
 
 UNCOMPRESSED = {COMPRESSION_METADATA: "identity"}
 """The metadata of a call that reads its responses as raw bytes, and so must not get compressed ones."""
@@ -40,13 +34,4 @@ class ConnectionCompression:
 
     def compress(self, messages: bytes | memoryview) -> bytes | memoryview:
         """Compress those of the whole length-prefixed messages that are large enough and shrink."""
-        view = memoryview(messages)
-        parts: list[bytes | memoryview] = []
-        copied = end = 0
-        while len(view) - end > MIN_COMPRESSED_BYTES:
-            start = end
-            end += PREFIX_SIZE + PREFIX.unpack_from(view, start)[1]
-            if compressed := compress_if_smaller(self._request_codec, view[start + PREFIX_SIZE : end]):
-                parts += (view[copied:start], PREFIX.pack(1, len(compressed)), compressed)
-                copied = end
-        return b"".join((*parts, view[copied:])) if parts else messages
+        return compress_messages(self._request_codec, memoryview(messages)) or messages

@@ -132,7 +132,6 @@ class GrpcClientCall:
         "silence",
         "token",
         "token_is_new",
-        "trailing",
     )
 
     def __init__(self, connection: GrpcClientConnection, call_id: int, method: str, send_window: int) -> None:
@@ -146,8 +145,6 @@ class GrpcClientCall:
         """Whether the token was freshly read from its file or function for this call."""
         self.leading: Mapping[str, str] = NO_METADATA
         """The response headers."""
-        self.trailing: Mapping[str, str] = NO_METADATA
-        """The response trailers."""
         self._inbound = bytearray()
         self._precredited = 0  # bytes of `_inbound` for which the window is already replenished
         self._window_owed = 0
@@ -252,7 +249,7 @@ class GrpcClientCall:
         self._inbound += data
         self.silence.heard = True
         if padding:
-            self.grant_window(padding)
+            self._grant_window(padding)
         if not self._needed:
             return
         if len(self._inbound) < self._needed:
@@ -285,11 +282,10 @@ class GrpcClientCall:
                 return True
         return False
 
-    def end(self, error: RpcError | None, trailing: Mapping[str, str] = NO_METADATA) -> None:
+    def end(self, error: RpcError | None) -> None:
         """Mark the call as finished, with `error` None for status OK. Must be called only once."""
         self._finished = True
         self._error = error
-        self.trailing = trailing
         self._connection.forget(self, error)
         self._wake()
 
@@ -439,10 +435,10 @@ class GrpcClientCall:
     def _replenish_window(self, size: int) -> None:
         self._window_owed += size
         if self._window_owed * 4 >= self._connection.options.stream_window:
-            self.grant_window(self._window_owed)
+            self._grant_window(self._window_owed)
             self._window_owed = 0
 
-    def grant_window(self, size: int) -> None:
+    def _grant_window(self, size: int) -> None:
         """Allow the server to send `size` more bytes."""
         if not self._finished:
             self._connection.write(http2.window_update(self.id, size))
@@ -946,7 +942,7 @@ class GrpcClientConnection:
             self._credentials.invalidate_token(call.token)
             if not call.token_is_new or call.leading:  # a newer token may be available
                 error = TokenRefusedError.of(Reason.UNAVAILABLE, error.message)
-        call.end(error, trailers)
+        call.end(error)
 
     def _on_rst_stream(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         code = http2.parse_uint32(payload, "RST_STREAM")

@@ -1,7 +1,7 @@
 """The messages that operators have skipped for consumer groups.
 
-A partition's leader omits them from the group's subscriptions, so a skip needs no member and moves no
-position. Skips are part of their stream's record, and end with it.
+The replica that serves a group's subscription omits them, so a skip needs no member and moves no position.
+Skips are part of their stream's record, and end with it.
 
 Invariants:
 - A skip never hides another message than the chosen one. An unclean election may give its offset to another

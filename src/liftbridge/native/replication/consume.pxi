@@ -117,7 +117,7 @@ cdef class UncommittedResponse:
 
 
 cdef class ResponseLedger:
-    """The base of `ResponseQueue`, which defines `_send_later`."""
+    """The base of `ResponseQueue`."""
 
     cdef readonly object window, advanced, room, _outlet, _member, _now, _uncommitted, _unsent
     cdef readonly int64_t records, _last_id
@@ -162,8 +162,11 @@ cdef class ResponseLedger:
         else:
             frame = joined_message(head, <const uint8_t*> batch + GRPC_PREFIX, len(batch) - GRPC_PREFIX)
         if self._unsent or not (self._outlet.responding and self._outlet.send_at_once(frame)):
-            (<object> self)._send_later(frame)
+            self._send_later(frame)
         return response
+
+    def _send_later(self, bytes frame) -> None:
+        raise NotImplementedError
 
     cpdef advance(self, position, int64_t offset):
         """Count a partition as handled up to `offset`, once all responses so far are committed."""

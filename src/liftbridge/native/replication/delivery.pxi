@@ -19,6 +19,7 @@ cdef enum:
     # Each filter reads a commit for itself, which blocks the event loop. After this many offsets in all, the remaining
     # ones are left to their tasks, which take turns.
     MAX_FILTERED_OFFSETS = 16384
+    MAX_INDEXED_READS = 64  # for the same reason
 
 
 cpdef bint may_be_read(partition, bint replica) except -1:
@@ -63,15 +64,15 @@ cdef class LiveReader:
         self.framing = framing
         self.scan = scan
         self.may_follow = replica
-        self.number = readers.count = readers.count + 1
+        self.number = readers.last_number = readers.last_number + 1
 
     @property
     def offset(self) -> int:
         """The next offset to read."""
-        self.catch_up()
+        self.advance_to_shared()
         return self.next_offset
 
-    cpdef catch_up(self):
+    cpdef advance_to_shared(self):
         """Advance a sleeping watcher to the shared position."""
         cdef LiveReaderSet readers = self.readers
         if self.next_offset < readers.watched_offset and self in readers.watchers:
@@ -109,17 +110,17 @@ cdef class LiveReader:
 
 
 cdef class LiveReaderSet:
-    """The live readers of a partition. The base of `PartitionReaders`, which defines `wake` and `schedule_reports`."""
+    """The live readers of a partition. The base of `PartitionReaders`, which has the Trio code."""
 
     cdef readonly object partition
-    cdef readonly dict others, watchers  # the tasks of the sleeping readers
+    cdef readonly dict unindexed, watchers  # the tasks of the sleeping readers
     cdef public object index  # a `FilterIndex`, once there is a watcher
     cdef public bint wants_reports  # whether the next commit has to call `schedule_reports`
-    cdef int64_t count, watched_offset, watched_timestamp
+    cdef int64_t last_number, watched_offset, watched_timestamp
 
     def __init__(self, partition):
         self.partition = partition
-        self.others = {}
+        self.unindexed = {}
         self.watchers = {}
 
     def add_sleeping(self, LiveReader reader not None, task, int64_t offset, int64_t end, bint is_watcher) -> None:
@@ -128,17 +129,23 @@ cdef class LiveReaderSet:
             self.watched_offset = self.partition.replica_log.high_watermark + 1
         reader.next_offset = offset
         reader.end = end
-        (self.watchers if is_watcher else self.others)[reader] = task
+        (self.watchers if is_watcher else self.unindexed)[reader] = task
+
+    def wake(self, reader, error=None) -> None:
+        raise NotImplementedError
+
+    def schedule_reports(self) -> None:
+        raise NotImplementedError
 
     cpdef wake_all(self):
-        for reader in [*self.others, *self.watchers]:
-            (<object> self).wake(reader)
+        for reader in [*self.unindexed, *self.watchers]:
+            self.wake(reader)
 
     cdef serve(self):
         cdef LiveReader reader
         cdef int64_t limit, begin, filtered_offsets = 0
         cdef dict reads = {}
-        cdef list concerned = list(self.others)
+        cdef list concerned = list(self.unindexed)
         partition = self.partition
         replica_log = partition.replica_log
         if partition.is_final or partition.cut_off or replica_log._log is None:
@@ -149,7 +156,7 @@ cdef class LiveReaderSet:
         if self.watchers:
             concerned += self.concerned_watchers(replica_log._log.reader, begin, limit)
         for reader in concerned:
-            reader.catch_up()
+            reader.advance_to_shared()
             if reader.next_offset >= limit:
                 continue
             may_send = (leads or reader.may_follow) and reader.next_offset >= begin
@@ -158,32 +165,32 @@ cdef class LiveReaderSet:
                 filtered_offsets += limit - reader.next_offset
             try:
                 if not (may_send and reader.send(replica_log, limit, reads)):
-                    (<object> self).wake(reader)
+                    self.wake(reader)
             except (OSError, LogError):  # the task repeats the read and handles the error
-                (<object> self).wake(reader)
+                self.wake(reader)
             except Exception as error:
-                (<object> self).wake(reader, error)
+                self.wake(reader, error)
         if self.watchers and self.watched_offset < limit:
             self.watched_offset = limit
             self.watched_timestamp = self.index.timestamp
         if self.wants_reports:
-            (<object> self).schedule_reports()
+            self.schedule_reports()
 
     cdef list concerned_watchers(self, log, int64_t begin, int64_t limit):
-        """Return the sleeping watchers whose filters may match a message before `limit`, or all if that is unknown."""
+        """Return the watchers whose filters may match a message before `limit`. If that is unknown, wake all."""
         cdef int64_t offset = self.watched_offset, next_offset
         cdef set matched = set()
-        while begin <= offset < limit:
+        for _ in range(MAX_INDEXED_READS):
+            if not begin <= offset < limit:
+                break
             try:
                 frame, next_offset = log.read_frames(offset, limit, INDEX_FRAMING, nowait=True)
-            except (OSError, LogError):
+                matched |= self.index.search(frame)
+            except (OSError, LogError, ValueError):
                 break
-            if next_offset <= offset:
-                break
-            matched |= self.index.search(frame)
             offset = next_offset
         if offset < limit:
-            return list(self.watchers)
+            self.wake_all()
         return sorted([watcher for watcher in matched if watcher in self.watchers], key=attrgetter("number"))
 
 

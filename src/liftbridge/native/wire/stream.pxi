@@ -121,6 +121,8 @@ cdef class GrpcCallStream(InboundHttp2Stream):
             else:
                 size = GRPC_PREFIX + max(found.length, 0)
                 if self.inbound.length - self.start < size:
+                    if found.flag and size > CALL_BYTES:
+                        return False  # the task reserves memory for its content too, and must do so in one step
                     break
                 if self.finished or decompressed >= MAX_INLINE_DECOMPRESSED:
                     return False

@@ -12,8 +12,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from liftbridge.native._wire import whole_messages
-from liftbridge.protocol.grpc_compression import CODECS, MIN_COMPRESSED_BYTES, compress_if_smaller
+from liftbridge.protocol.grpc_compression import CODECS, MIN_COMPRESSED_BYTES, compress_messages
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 
 from .limits import MIB
@@ -38,30 +37,14 @@ class MessageCompressor:
             return known[1]
         if len(messages) < MIN_COMPRESSED_BYTES or messages is self._last_with_header:
             return messages
+        result = compress_messages(self.codec, memoryview(messages)) or messages
         if messages[0]:  # compressed for one call, so it must not displace the shared results
-            return self.compress_unshared(memoryview(messages)) or messages
-        result = self.compress_unshared(memoryview(messages)) or messages
+            return result
         self._recent[id(messages)] = (messages, result)
         self._recent_bytes += len(messages) + len(result)
         while self._recent_bytes > _MAX_RECENT_BYTES and self._recent:
             self._recent_bytes -= sum(map(len, self._recent.popitem(last=False)[1]))
         return result
-
-    def compress_unshared(self, messages: memoryview) -> bytes | None:
-        """Like `compress`, for bytes that only one call sends. Returns None if no message has changed."""
-        parts: list[bytes | memoryview] = []
-        copied = position = 0
-        while True:
-            skipped, flag, length = whole_messages(messages[position:], MIN_COMPRESSED_BYTES - 1)
-            start = position + skipped
-            position = start + PREFIX_SIZE + length
-            if length < 0 or position > len(messages):
-                break
-            content = messages[start + PREFIX_SIZE : position]
-            if not flag and (compressed := compress_if_smaller(self.codec, content)):
-                parts += (messages[copied:start], PREFIX.pack(1, len(compressed)), compressed)
-                copied = position
-        return b"".join((*parts, messages[copied:])) if parts else None
 
     def compress_response(self, messages: EncodedGrpcMessages) -> EncodedGrpcMessages:
         """Take the bytes of `messages`, and return a response that is compressed whenever it is read."""

@@ -16,13 +16,15 @@ import trio
 from liftbridge.native._wire import STREAM_CHUNK, ConnectionFlowControl, GrpcCallStream
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol import http2
-from liftbridge.protocol.grpc_compression import DecompressedTooLargeError
+from liftbridge.protocol.grpc_compression import DecompressedTooLargeError, compress_messages
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.http2 import Http2ErrorCode, Http2StreamFailure
 from liftbridge.protocol.reasons import Reason
 
 from .compression import MessageCompressor
 from .errors import RpcFailedError, rpc_error
+
+_HEAD_BYTES = 32  # the prefix of a message, and the header of a zstd frame
 
 
 class StreamCarrier(Protocol):
@@ -132,8 +134,9 @@ class Http2MessageStream(GrpcCallStream):
             return False
         self._check_message(flag, length)
         size = PREFIX_SIZE + length
-        if flag:  # the size of a compressed message is known only when it is too late to wait
-            memory = size + copies * min(self.max_message, self.request_codec.max_ratio * length)
+        if flag:  # unless a message declares its size, that is known only when it is too late to wait
+            head = self.peek(min(size, self.waiting, _HEAD_BYTES))[PREFIX_SIZE:]
+            memory = size + copies * min(self.max_message, self.request_codec.max_size(head, length))
         else:
             memory = max(size, copies * length)
         is_reserved = self.reserve(memory)
@@ -210,7 +213,7 @@ class Http2MessageStream(GrpcCallStream):
         """Send bytes whose memory the caller accounts for. With `is_complete`, a message ends there."""
         rest = memoryview(data)
         if self.compressor is not None and not self.mid_message:
-            rest = memoryview(self.compressor.compress_unshared(rest) or rest)
+            rest = memoryview(compress_messages(self.compressor.codec, rest) or rest)
         while rest:
             await self._wait_for_room()
             rest = rest[self._write(rest, is_complete=is_complete) :]

@@ -216,7 +216,7 @@ class PartitionFeed(RecordSender):
         """Cancel the relay when this server's replica can serve the member."""
         while not relay.cancel_called:
             await trio.sleep_until(next_check(_FOLLOWER_POLL_INTERVAL))
-            if self._follower_serves():
+            if self._follower_serves() and await self._refresh_metadata():
                 relay.cancel()
 
     def _request(self) -> api_pb2.SubscribeRequest:
@@ -299,7 +299,7 @@ class PartitionFeed(RecordSender):
             self._check_continues(cutter.first_offset)
             self._send_records(message, cutter)
         elif (batch := api_pb2.RecordBatch.FromString(message[PREFIX_SIZE:])).skipped:
-            self._check_continues(batch.offset)
+            self._check_continues(batch.offset + 1)  # a report may end at the last record that was sent
             self._last = batch.offset
             responses.advance(owned.position, batch.offset)
         elif batch.offset > (first_missing := max(self._last + 1, 0)):

@@ -33,7 +33,7 @@ from liftbridge.proto.positions_pb2 import LeaseRequest, LeaseResponse
 from liftbridge.protocol.group_member import HEARTBEAT_FRACTION, LEASE_FRACTION, Member
 
 RENEW = PeerRequest("group.renew", LeaseRequest, LeaseResponse)
-RETRY_DELAY = 0.25
+_RENEW_RETRY_DELAY = 0.25
 
 
 @dataclass(eq=False, slots=True)
@@ -114,7 +114,7 @@ class LeaseRenewer:
                 if isinstance(response, NoResponse) and response.declined:
                     renewed = set()
                 elif isinstance(response, NoResponse) or response.is_in_doubt:
-                    await trio.sleep(RETRY_DELAY)
+                    await trio.sleep(_RENEW_RETRY_DELAY)
                 else:
                     renewed = set(response.renewed)
         now = trio.current_time()

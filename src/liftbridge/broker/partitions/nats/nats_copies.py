@@ -47,21 +47,21 @@ class NatsRepublishQueue(NatsRepublishBuffer):
         super().__init__(read_cycle, publishes.writer, self._now)
         self._connection = publishes
         self._read_cycle = read_cycle
-        self._pause = trio.CancelScope()  # ends when the next confirmation is due
+        self._timer = trio.CancelScope()  # ends when the next confirmation is due
         self._confirmed = trio.Event()
         self._reported = 0  # the value of `dropped` that was last logged
 
     def wake(self) -> None:
         """Schedule the next confirmation. The base class calls this."""
         if self.is_urgent:
-            self._pause.cancel()
+            self._timer.cancel()
         elif self.count:
-            self._pause.deadline = min(self._pause.deadline, self._now() + CONFIRM_DELAY)
+            self._timer.deadline = min(self._timer.deadline, self._now() + CONFIRM_DELAY)
 
     async def run(self) -> None:
         """Periodically confirm with a PING that NATS has received the copies, until cancelled."""
         while True:
-            with trio.CancelScope() as self._pause:
+            with trio.CancelScope() as self._timer:
                 self.wake()
                 await trio.sleep_forever()
             self.overdue_at = self._now() + OVERDUE_SECONDS

@@ -48,7 +48,7 @@ class SubscriptionReader(LiveReader):
     ) -> None:
         readers = partition.waiters.readers = partition.waiters.readers or PartitionReaders(partition, tasks)
         super().__init__(readers, outlet, framing, scan, replica=replica)
-        self.readers.members += 1
+        self.readers.reader_count += 1
         if scan is not None and scan.is_indexable:
             readers.index = readers.index or FilterIndex()
             readers.index.add(scan.only, self)
@@ -57,8 +57,8 @@ class SubscriptionReader(LiveReader):
         readers = self.readers
         if readers.index is not None and self.scan is not None and self.scan.is_indexable:
             readers.index.remove(self.scan.only, self)
-        readers.members -= 1
-        if not readers.members:
+        readers.reader_count -= 1
+        if not readers.reader_count:
             readers.partition.waiters.readers = None
 
     async def follow(self, offset: int, end: int | None) -> int:
@@ -83,15 +83,15 @@ class SubscriptionReader(LiveReader):
 
 
 class PartitionReaders(LiveReaderSet):
-    """The readers of one partition, for as long as it has `members`. A task in `tasks` sends reports."""
+    """The readers of one partition, for as long as it has any. A task in `tasks` sends reports."""
 
-    __slots__ = ("_is_reporting", "_report_queue", "_reported_at", "_tasks", "members")
+    __slots__ = ("_is_reporting", "_report_queue", "_reported_at", "_tasks", "reader_count")
 
     partition: PartitionReplica
 
     def __init__(self, partition: PartitionReplica, tasks: trio.Nursery) -> None:
         super().__init__(partition)
-        self.members = 0
+        self.reader_count = 0
         self._tasks = tasks
         self._report_queue: dict[SubscriptionReader, FilteredScan] = {}
         self._reported_at = trio.current_time()
@@ -99,9 +99,9 @@ class PartitionReaders(LiveReaderSet):
 
     def end_sleep(self, reader: SubscriptionReader) -> trio.lowlevel.Task | None:
         """Stop serving a reader, and return its task if it was sleeping."""
-        reader.catch_up()
+        reader.advance_to_shared()
         self._report_queue.pop(reader, None)
-        task: trio.lowlevel.Task | None = self.watchers.pop(reader, None) or self.others.pop(reader, None)
+        task: trio.lowlevel.Task | None = self.watchers.pop(reader, None) or self.unindexed.pop(reader, None)
         return task
 
     def wake(self, reader: SubscriptionReader, error: Exception | None = None) -> None:
@@ -140,5 +140,5 @@ class PartitionReaders(LiveReaderSet):
                 self.wake(reader)
 
     def _has_skipped(self, reader: SubscriptionReader) -> bool:
-        reader.catch_up()
+        reader.advance_to_shared()
         return self._report_queue[reader].has_skipped

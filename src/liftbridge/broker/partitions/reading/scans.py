@@ -138,18 +138,20 @@ class FilteredScan(ScanProgress):
         if not self._skipped:
             return b""
         frames = self._encode_report()
-        self._skipped = 0
-        self._reported = trio.current_time()
+        self._on_reported()
         return frames
 
     def report_at_once(self, outlet: NonblockingResponseSender) -> bool:
         """Send a report if the outlet takes it. Otherwise return False, and make the report due."""
-        if not outlet.send_at_once(self._encode_report()):
+        if is_sent := outlet.send_at_once(self._encode_report()):
+            self._on_reported()
+        else:
             self._reported = -math.inf
-            return False
+        return is_sent
+
+    def _on_reported(self) -> None:
         self._skipped = 0
         self._reported = trio.current_time()
-        return True
 
     def _encode_report(self) -> bytes:
         report = api_pb2.Message(offset=self._offset, timestamp=self._timestamp, skipped=self._skipped)

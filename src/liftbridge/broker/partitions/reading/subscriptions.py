@@ -73,18 +73,18 @@ FOLLOWER_TIMEOUT = 1.0
 class DeliveryPosition:
     """The delivery position of a subscription.
 
-    `task_offset` is how far its task has come. While the task sleeps, `tail` sends new messages and advances
+    `task_offset` is how far its task has come. While the task sleeps, `live` sends new messages and advances
     its own offset. `on_gap` is called with the start and end of removed offsets that delivery jumps over.
     """
 
     task_offset: int | None = None
-    tail: SubscriptionReader | None = None
+    live: SubscriptionReader | None = None
     on_gap: Callable[[int, int], None] = lambda first, end: None
 
     def next_offset(self, start: int) -> int:
         """Return the offset that is sent next."""
         task_offset = start if self.task_offset is None else self.task_offset
-        return task_offset if self.tail is None else max(task_offset, self.tail.offset)
+        return task_offset if self.live is None else max(task_offset, self.live.offset)
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,8 +176,8 @@ async def deliver(
         raise
     finally:
         partition.subscribers -= 1
-        if subscription.position.tail is not None:
-            subscription.position.tail.close()
+        if subscription.position.live is not None:
+            subscription.position.live.close()
 
 
 async def forward(
@@ -188,7 +188,7 @@ async def forward(
     """Yield the messages of a range in ascending order, and wait for those that are not committed yet."""
     offset = subscription.start if subscription.due is None else subscription.due
     scan = subscription.scan
-    tail = subscription.position.tail = subscription.position.tail or SubscriptionReader(
+    live = subscription.position.live = subscription.position.live or SubscriptionReader(
         partition, delivery.tasks, delivery.outlet, delivery.framing, scan, replica=subscription.replica
     )
     while True:
@@ -218,7 +218,7 @@ async def forward(
             if withholds(partition, offset):
                 await wait_established(partition)
             else:
-                offset = await tail.follow(offset, end)
+                offset = await live.follow(offset, end)
             continue
         if skip == offset:
             offset += 1
@@ -229,7 +229,7 @@ async def forward(
             math.inf if subscription.followed_epoch is None else FOLLOWER_TIMEOUT
         ) as wait:
             messages, offset = await read_messages(partition, first, limit, scan, delivery)
-        if wait.cancelled_caught:
+        if wait.cancel_called:
             raise rpc_error(Reason.UNAVAILABLE, f"{partition} is slow or damaged on this follower")
         offset = offset if skip is None else min(offset, skip)
         check_deletions(partition, subscription.reader, first)

@@ -401,6 +401,7 @@ class PartitionReplica:
             else None
         )
         self._problems.set(PartitionProblemCategory.DIFFERENCE, problem)
+        self.waiters.wake()
 
     def report_damage(self, offset: int, finder: str) -> None:
         """Request the repair of damage at an offset. `finder` names the component that detected it."""
@@ -576,6 +577,8 @@ class PartitionReplica:
             self._wake_task()
 
     def _set_metadata(self, stream: StreamRecord, metadata: PartitionRecord) -> None:
+        if stream.skips != self.stream.skips:
+            self.waiters.wake()
         self.stream = self.replica_log.stream = stream
         before = self.metadata
         self.metadata = metadata
