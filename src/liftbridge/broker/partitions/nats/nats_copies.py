@@ -1,7 +1,7 @@
 """Sends NATS a copy of each message that a leader has stored directly (`direct_paths.py`).
 
 The copies are for other NATS subscribers of the subject. The poller sends them in batches when it is idle,
-for example during an fsync, and after at most five milliseconds. They stay queued until a PONG confirms that
+for example during an fsync, and after at most 25 milliseconds. They stay queued until a PONG confirms that
 NATS has them, and are resent if the connection is lost first.
 
 NATS delivers a copy back to the leader, which drops it. Turning off echo on the connection would avoid that,
