@@ -16,8 +16,10 @@ if sys.platform == "win32":
 # Assertions of the C core are part of the product, so NDEBUG is never defined for it. Debug information,
 # which many Pythons ask for, would make the libraries four times larger and the build a quarter slower.
 FLAGS = ["-O3", "-g0", "-UNDEBUG", "-fno-strict-aliasing", "-Wall", "-Wno-unused-function"]
-if os.environ.get("LIFTBRIDGE_SANITIZE"):
-    FLAGS = ["-O1", "-g", "-UNDEBUG", f"-fsanitize={os.environ['LIFTBRIDGE_SANITIZE']}"]
+if SANITIZERS := os.environ.get("LIFTBRIDGE_SANITIZE", ""):
+    FLAGS = ["-O1", "-g", "-UNDEBUG", f"-fsanitize={SANITIZERS}"]
+if "fuzzer" in SANITIZERS:
+    FLAGS.append("-fno-sanitize=function")  # the preloaded library lacks this handler of newer clangs
 
 NAMES = ["_log", "native._wire", "native._replication", "native._table", "bench._load"]
 # For tests that need a build of their own: "all" or one extension, without optimization.
@@ -36,7 +38,7 @@ EXTENSIONS = [
         include_dirs=["src/liftbridge"],
         extra_compile_args=LIGHT_FLAGS if name == "native._replication" else FLAGS,
         # A fuzzing build gets its coverage hooks and sanitizers from a preloaded library instead.
-        extra_link_args=FLAGS if "sanitize" in FLAGS[-1] and "fuzzer" not in FLAGS[-1] else [],
+        extra_link_args=FLAGS if SANITIZERS and "fuzzer" not in SANITIZERS else [],
         depends=[str(path) for path in SHARED],
     )
     for name in NAMES
