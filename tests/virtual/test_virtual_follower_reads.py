@@ -1,6 +1,6 @@
 """Members of `Consume` read from the follower on their server, and from the leader when that is unfit."""
 
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import timedelta
 
 import pytest
@@ -209,8 +209,13 @@ async def test_member_turns_to_the_leader_and_returns(cluster, fault):
             }[fault]()
             await poll(lambda: not is_read_as_follower(cluster, FOLLOWER))
             ack = await send_until_acked(LEADER, b"during")
-            if fault != "no-controller":  # such a server relays nothing either
-                await poll(lambda: ack.offset in member.offsets)
+            if fault == "no-controller":  # such a server relays nothing either, so the client has to move
+                await poll(lambda: member.end)
+                assert str(member.end).startswith("UNAVAILABLE")
+                assert member.offsets == list(range(len(member.offsets)))
+                tasks.cancel_scope.cancel()
+                return
+            await poll(lambda: ack.offset in member.offsets)
             disk.repair()
             cluster.network.heal()
             await wait_healthy(cluster)
@@ -434,3 +439,38 @@ async def test_new_member_reads_from_the_leader_beside_one_that_is_not_cooperati
         await rpc(CONTROLLER, "LeaveConsumerGroup", **OTHER)
         await poll_for({FOLLOWER}, sources)
         await member.expect(range(5))
+
+
+@scenario
+async def test_report_that_ends_at_a_delivered_record_is_no_loss(cluster):
+    async with replicated_stream(cluster) as client:
+        member = Member(cluster, keys=[b"wanted"])
+        await wait_source(cluster, FOLLOWER)
+        for _ in range(3):
+            for key in (b"other", b"wanted"):
+                await client.publish(STREAM, b"v", key=key)
+            await trio.sleep(3)
+        assert member.offsets == [6, 8, 10]
+        assert await client.fetch_cursor(GROUP_CURSORS + "g", STREAM, 0) == 10
+        assert not any("lost messages" in line for line in world.lines)
+
+
+@scenario
+async def test_backlog_at_a_follower_without_controller_respects_a_purge(cluster):
+    async with replicated_stream(cluster) as client:
+        await publish(200, size=15_000)
+        async with raw_rpc.open_call(
+            FOLLOWER, "Consume", open={"groupId": "g", "streams": [STREAM], "maxUncommitted": 1}
+        ) as call:
+            while not (response := await call.receive()).records or response.records[0].offset < 6:
+                await call.send(commit=response.id)
+            await wait_source(cluster, FOLLOWER)
+            cluster.network.cut(FOLLOWER, CONTROLLER)
+            await client.cluster.purge_stream(STREAM, everything=True)
+            offsets = []
+            with trio.move_on_after(5), suppress(CallEndedError):
+                while True:
+                    await call.send(commit=response.id)
+                    response = await call.receive()
+                    offsets += [record.offset for record in response.records]
+        assert len(offsets) <= 20, "only what was read before the purge may follow"

@@ -14,10 +14,11 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 
 import trio
 
-from liftbridge.broker.forwarding.errors import WrongServerError
+from liftbridge.broker.forwarding.errors import CutOffError, WrongServerError
 from liftbridge.broker.forwarding.relay import ResponseRelay
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, LocalReader, is_temporary
 from liftbridge.broker.groups.consume.responses import ResponseQueue, header_of
@@ -43,6 +44,8 @@ from liftbridge.util.backoff import ExponentialBackoff
 _OVERLAP_DELAY = 0.5  # see `Member.may_overlap`
 _READONLY_POLL_INTERVAL = 5.0
 _FOLLOWER_POLL_INTERVAL = 1.0
+# A follower's metadata may be this old when it reads a backlog. A purge waits longer for a silent server.
+_MAX_METADATA_AGE = 0.5
 _FAILURES_BEFORE_WARNING = 20  # about 15 s of retries, which is longer than a failover
 
 logger = logging.getLogger("liftbridge.groups")
@@ -79,6 +82,7 @@ class PartitionFeed(RecordSender):
         self._filter = only
         self._last = FROM_OLDEST  # the offset after which reading continues
         self._reader_state = ""
+        self._refreshed_at = 0.0
         self._failures = 0
         self._failed_after = FROM_OLDEST  # `_last` at the time of the last failure
         self._backoff = ExponentialBackoff(0.02, 1.0)
@@ -137,7 +141,7 @@ class PartitionFeed(RecordSender):
         elif reason == Reason.OFFSETS_REUSED and error.status.damaged_offsets is not None:
             self._rewind(error.status.damaged_offsets[0])
             self._reader_state = ""
-        elif is_temporary(error):
+        elif is_temporary(error) and not isinstance(error, CutOffError):  # another server may do better
             self._failures += 1
             if self._failures == _FAILURES_BEFORE_WARNING:
                 text = "group %s cannot read %s/%d, and keeps trying: %s"
@@ -180,18 +184,21 @@ class PartitionFeed(RecordSender):
 
     async def _subscribe(self) -> None:
         """Read the partition. Before the announcement, this only ends the earlier owner's subscription."""
-        local = LocalReader(self, self._read_local)
         while True:
             if self._follower_serves() and await self._refresh_metadata():
                 with suppress(RpcFailedError):  # the leader serves the member, or has the definite error
-                    await self._cluster.subscribe_to_follower(self._request(), local)
+                    await self._cluster.subscribe_to_follower(
+                        self._request(), LocalReader(self, partial(self._read_local, follows=True))
+                    )
                     return
             async with trio.open_nursery() as tasks:
                 if self._cluster.follower(*self._owned.key) is not None:
                     tasks.start_soon(self._await_follower, tasks.cancel_scope)
                 failure = None
                 try:
-                    await self._cluster.subscribe(self._request(), local, self._read_remote)
+                    await self._cluster.subscribe(
+                        self._request(), LocalReader(self, self._read_local), self._read_remote
+                    )
                 except RpcFailedError as error:
                     failure = error  # raised below, since the nursery would wrap it in an ExceptionGroup
                 tasks.cancel_scope.cancel()
@@ -207,8 +214,10 @@ class PartitionFeed(RecordSender):
 
     async def _refresh_metadata(self) -> bool:
         """Return whether the follower has learned of all erasures, purges and skips so far."""
+        began = trio.current_time()
         with trio.move_on_after(FOLLOWER_TIMEOUT):
             await self._cluster.controller.wait_current()
+            self._refreshed_at = began
             return True
         return False
 
@@ -243,7 +252,9 @@ class PartitionFeed(RecordSender):
         if state is not None and state.stream_id != self._stream.stream_id.int:
             raise _deleted_error(self._owned)
 
-    async def _read_local(self, headers: Metadata, batches: AsyncIterator[EncodedGrpcMessages]) -> None:
+    async def _read_local(
+        self, headers: Metadata, batches: AsyncIterator[EncodedGrpcMessages], *, follows: bool = False
+    ) -> None:
         await anext(batches)  # the handshake
         if not self.is_announced:
             return
@@ -252,6 +263,9 @@ class PartitionFeed(RecordSender):
             async for frames in batches:
                 with self._cluster.request.outlet.hold(frames) as held:
                     await self._deliver(held.load, held.size)
+                is_stale = follows and trio.current_time() > self._refreshed_at + _MAX_METADATA_AGE
+                if is_stale and not await self._refresh_metadata():
+                    raise rpc_error(Reason.UNAVAILABLE, "this server cannot reach the controller")
         except WrongServerError as error:
             # The forwarder must not repeat the request, whose start is outdated by now.
             raise RpcFailedError(error.status) from error
