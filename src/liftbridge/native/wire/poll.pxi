@@ -3,9 +3,9 @@
 # One iteration of Trio's run loop costs more than handling a message, and the next message often follows soon. So after
 # handling its events, the loop waits for more, unless Trio has a task to run, an expired deadline or a call from a
 # thread. While it waits, the loop cannot see Trio's own sockets or finishing threads, so it also returns to Trio at the
-# end of a slice, or after two fifths of one without an event. A slice is as long as no task has run, from SLICE_NS to
-# MAX_SLICE_NS, so work in which a task takes part is delayed little. If waits time out, the loop backs off and leaves
-# the waiting to Trio.
+# end of a slice. Those matter most when an event has just woken a task. A slice then lasts SLICE_NS, or IDLE_NS without
+# an event, and if such waits time out, the loop backs off and leaves the waiting to Trio. Later slices grow with the
+# time since that task, up to MAX_SLICE_NS. Tasks that a timer wakes do background work, and do not shorten them.
 #
 # Asking Trio for its state costs as much as a message, too. The loop is therefore a Trio instrument, which is told of
 # the next deadline and of each task that becomes ready. It asks only while a worker thread is likely to finish, and
@@ -31,9 +31,9 @@ cdef extern from "native/wire/poll.h" nogil:
     int sched_yield()
 
 cdef enum:
+    IDLE_NS = 2000000
     SLICE_NS = 5000000
     MAX_SLICE_NS = 25000000
-    IDLE_NS = SLICE_NS * 2 // 5
     QUIET_NS = 1000000  # the callbacks of `ReadCycle.when_idle` run after this long without an event
     # The maximum spin times when waiting for a publisher and for a sync. Each is long enough for a sleeping peer to
     # wake up and respond. Otherwise, once both sleep, every spin would time out.
@@ -66,7 +66,7 @@ cdef class EpollLoop:
     cdef dict resting  # the read cycles that have `when_idle` callbacks
     cdef long long trio_due  # Trio's next deadline, on the clock of `poll_now`
     cdef uint64_t ready_tasks  # how many tasks have become ready since Trio began to wait
-    cdef long long task_ran_at  # a worker thread is likely to finish within SLICE_NS after that
+    cdef long long task_woken_at  # by an event; a worker thread is likely to finish within SLICE_NS after that
     cdef public object task  # the poller's own
     cdef public bint must_ask_trio  # set by a callback that has changed a deadline, or by a thread that has called Trio
     cdef public bint syncing  # whether an fsync is in progress, which takes longer than a response from NATS
@@ -128,8 +128,8 @@ cdef class EpollLoop:
 
     def task_scheduled(self, task) -> None:
         self.ready_tasks += 1
-        if task is not self.task:
-            self.task_ran_at = poll_now()
+        if task is not self.task and (now := poll_now()) < self.trio_due:
+            self.task_woken_at = now
 
     def run(self, idle_seconds) -> None:
         """Handle the pending events, and keep polling while Trio has nothing to do.
@@ -138,8 +138,9 @@ cdef class EpollLoop:
         """
         cdef PollEvent[64] events
         cdef long long now = poll_now()
-        cdef long long slice_ns = min(max(now - self.task_ran_at, <long long> SLICE_NS), <long long> MAX_SLICE_NS)
-        cdef long long until = now + slice_ns
+        cdef long long since_task = now - self.task_woken_at
+        cdef bint is_short = since_task < SLICE_NS
+        cdef long long until = now + (SLICE_NS if is_short else min(3 * since_task, <long long> MAX_SLICE_NS))
         cdef int count = poll_wait(self.epoll_set, events, 0)
         while count or self.resting:
             self.dispatch(events, count)
@@ -147,22 +148,25 @@ cdef class EpollLoop:
                 self.rest()  # run the idle callbacks while the disk syncs, so that they do not delay the acks
             if self.ready_tasks > 1 or (now := poll_now()) >= min(until, self.trio_due):
                 break
-            if now < self.task_ran_at + SLICE_NS or self.must_ask_trio:
+            if now < self.task_woken_at + SLICE_NS or self.must_ask_trio:
                 self.must_ask_trio = False
                 self.trio_due = now + <long long> (min(<double> idle_seconds(), 60) * 1e9)
                 if self.trio_due <= now:
                     break
-            count = self.wait(events, <long> min(self.trio_due - now, slice_ns * 2 // 5), len(self.resting) > 0)
+            count = self.wait(events, min(self.trio_due - now, IDLE_NS if is_short else until - now), is_short)
         self.rest()
 
-    cdef int wait(self, PollEvent* events, long ns, bint briefly) noexcept:
+    cdef int wait(self, PollEvent* events, long ns, bint may_back_off) except -1:
         """Spin if that is likely to pay off, then block for at most `ns`. Returns the number of events."""
         cdef int count = 0
+        if self.resting:
+            ns = min(ns, QUIET_NS)
+            may_back_off = False
         with nogil:
             if self.may_spin and self.direct:
                 count = self.spin_if_useful(events)
             if not count:
-                count = poll_wait(self.epoll_set, events, min(ns, QUIET_NS)) if briefly else self.sleep(events, ns)
+                count = self.sleep(events, ns) if may_back_off else poll_wait(self.epoll_set, events, ns)
         return count
 
     cdef int sleep(self, PollEvent* events, long ns) noexcept nogil:
@@ -173,7 +177,7 @@ cdef class EpollLoop:
         count = poll_wait(self.epoll_set, events, ns)
         if count:
             self.for_sleeps.waits = self.for_sleeps.waits * 7 // 8
-        elif ns >= IDLE_NS:  # back off only from the second timeout on, as every burst of events ends with one
+        elif ns == IDLE_NS:  # back off only from the second timeout on, as every burst of events ends with one
             self.for_sleeps.left = self.for_sleeps.waits
             self.for_sleeps.waits = min(2 * self.for_sleeps.waits + 1, MAX_BACKOFF)
         return count
