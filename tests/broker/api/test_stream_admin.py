@@ -37,7 +37,7 @@ class FakeCluster:
         self.faults = {}
         self.config = config
         self.controller = self.cluster = self
-        self.streams = self.pausing = self.readiness = None
+        self.streams = self.pausing = self.readiness = self.cleaner = None
         self.namespace = "liftbridge"
         self.state = SimpleNamespace(
             stream=lambda _: self.stream, check=lambda _: None, applied_index=1, partition=self.partition
