@@ -392,13 +392,13 @@ def test_server_that_has_not_announced_zstd_gets_gzip_and_may_respond_without_co
 
 
 @pytest.mark.parametrize(
-    ("data", "text"), [(gzip.compress(bytes(1001)), "max_message_bytes"), (b"not gzip", "not valid gzip")]
+    ("data", "text"), [(gzip.compress(bytes(1001), mtime=0), "max_message_bytes"), (b"not gzip", "not valid gzip")]
 )
 def test_invalid_compressed_response_fails_after_the_earlier_ones(data, text):
     async def scenario():
         async with connected(peer, compression="gzip", max_message_bytes=1000) as connection:
             call = await connection.call("Subscribe")
-            frames = [b"\1" + message_frame(each)[1:] for each in (gzip.compress(bytes(1000)), data)]
+            frames = [b"\1" + message_frame(each)[1:] for each in (gzip.compress(bytes(1000), mtime=0), data)]
             peer.send(headers(OK), http2.frame(http2.DATA, 0, 1, b"".join(frames)))
             assert await call.receive() == [bytes(1000)]
             with pytest.raises(lc.RpcError, match=text):
