@@ -473,4 +473,26 @@ async def test_backlog_at_a_follower_without_controller_respects_a_purge(cluster
                     await call.send(commit=response.id)
                     response = await call.receive()
                     offsets += [record.offset for record in response.records]
-        assert len(offsets) <= 20, "only what was read before the purge may follow"
+        assert not offsets
+
+
+@pytest.mark.parametrize(("server", "replicas"), [(LEADER, 3), (FOLLOWER, 3), (FOLLOWER, 1)])
+@scenario
+async def test_slow_member_does_not_get_what_is_removed_after_it_was_read_ahead(cluster, server, replicas):
+    async with replicated_stream(cluster) as client:
+        if replicas == 1:
+            await reassign(CONTROLLER, [LEADER])
+        await publish(15)
+        settings = {"groupId": "g", "streams": [STREAM], "maxUncommitted": 1}
+        async with raw_rpc.open_call(server, "Consume", open=settings) as call:
+            while not (response := await call.receive()).records:
+                await call.send(commit=response.id)
+            await rpc(LEADER, "DeleteMessages", stream=STREAM, partition=0, offsets=[15])
+            await client.cluster.purge_stream(STREAM, before_offset=10)
+            offsets, gaps = [], []
+            while 19 not in offsets:
+                await call.send(commit=response.id)
+                response = await call.receive()
+                offsets += [record.offset for record in response.records]
+                gaps += [(response.gapFirst, response.gapNext)] * (response.kind == ConsumeResponse.GAP)
+        assert (gaps, offsets) == ([(1, 10)], [10, 11, 12, 13, 14, 16, 17, 18, 19])

@@ -392,7 +392,8 @@ def test_server_that_has_not_announced_zstd_gets_gzip_and_may_respond_without_co
 
 
 @pytest.mark.parametrize(
-    ("data", "text"), [(gzip.compress(bytes(1001), mtime=0), "max_message_bytes"), (b"not gzip", "not valid gzip")]
+    ("data", "text"),
+    [(gzip.compress(bytes(1001), mtime=0), "max_message_bytes"), (b"not gzip", "not valid gzip")],
 )
 def test_invalid_compressed_response_fails_after_the_earlier_ones(data, text):
     async def scenario():

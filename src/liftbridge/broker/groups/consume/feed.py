@@ -5,6 +5,7 @@ follower, the leader does, until a poll finds that the follower can take over ag
 
 Invariants:
 - A new subscription continues after the last record that was sent, so the client notices no leader change.
+- Records that were read ahead for a slow member are read again after an erasure, a purge or a skip.
 - Records wait for their turn within the server's budget. The exception is a relayed message that exceeds its
   window, of which a call has one at a time.
 """
@@ -14,7 +15,6 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
-from functools import partial
 
 import trio
 
@@ -82,7 +82,9 @@ class PartitionFeed(RecordSender):
         self._filter = only
         self._last = FROM_OLDEST  # the offset after which reading continues
         self._reader_state = ""
+        self._follows = False
         self._refreshed_at = 0.0
+        self._removals_at_start: object = None
         self._failures = 0
         self._failed_after = FROM_OLDEST  # `_last` at the time of the last failure
         self._backoff = ExponentialBackoff(0.02, 1.0)
@@ -184,21 +186,20 @@ class PartitionFeed(RecordSender):
 
     async def _subscribe(self) -> None:
         """Read the partition. Before the announcement, this only ends the earlier owner's subscription."""
+        local = LocalReader(self, self._read_local)
         while True:
-            if self._follower_serves() and await self._refresh_metadata():
+            self._follows = self._follower_serves() and await self._refresh_metadata()
+            if self._follows:
                 with suppress(RpcFailedError):  # the leader serves the member, or has the definite error
-                    await self._cluster.subscribe_to_follower(
-                        self._request(), LocalReader(self, partial(self._read_local, follows=True))
-                    )
+                    await self._cluster.subscribe_to_follower(self._request(), local)
                     return
+                self._follows = False
             async with trio.open_nursery() as tasks:
                 if self._cluster.follower(*self._owned.key) is not None:
                     tasks.start_soon(self._await_follower, tasks.cancel_scope)
                 failure = None
                 try:
-                    await self._cluster.subscribe(
-                        self._request(), LocalReader(self, self._read_local), self._read_remote
-                    )
+                    await self._cluster.subscribe(self._request(), local, self._read_remote)
                 except RpcFailedError as error:
                     failure = error  # raised below, since the nursery would wrap it in an ExceptionGroup
                 tasks.cancel_scope.cancel()
@@ -229,6 +230,7 @@ class PartitionFeed(RecordSender):
                 relay.cancel()
 
     def _request(self) -> api_pb2.SubscribeRequest:
+        self._removals_at_start = self._removals()
         member = self._member
         request = api_pb2.SubscribeRequest(
             stream=self._owned.stream,
@@ -252,9 +254,7 @@ class PartitionFeed(RecordSender):
         if state is not None and state.stream_id != self._stream.stream_id.int:
             raise _deleted_error(self._owned)
 
-    async def _read_local(
-        self, headers: Metadata, batches: AsyncIterator[EncodedGrpcMessages], *, follows: bool = False
-    ) -> None:
+    async def _read_local(self, headers: Metadata, batches: AsyncIterator[EncodedGrpcMessages]) -> None:
         await anext(batches)  # the handshake
         if not self.is_announced:
             return
@@ -263,9 +263,6 @@ class PartitionFeed(RecordSender):
             async for frames in batches:
                 with self._cluster.request.outlet.hold(frames) as held:
                     await self._deliver(held.load, held.size)
-                is_stale = follows and trio.current_time() > self._refreshed_at + _MAX_METADATA_AGE
-                if is_stale and not await self._refresh_metadata():
-                    raise rpc_error(Reason.UNAVAILABLE, "this server cannot reach the controller")
         except WrongServerError as error:
             # The forwarder must not repeat the request, whose start is outdated by now.
             raise RpcFailedError(error.status) from error
@@ -301,7 +298,21 @@ class PartitionFeed(RecordSender):
         while cutter.position < size:
             async with responses.turn:
                 max_records = await responses.wait_for_room()
+                await self._check_removals()
                 self._send_next(cutter, await load(), max_records)
+
+    async def _check_removals(self) -> None:
+        """Raise UNAVAILABLE if records that were read ahead may have been erased, purged or skipped since."""
+        is_stale = self._follows and trio.current_time() > self._refreshed_at + _MAX_METADATA_AGE
+        if (is_stale and not await self._refresh_metadata()) or self._removals() != self._removals_at_start:
+            raise rpc_error(Reason.UNAVAILABLE, "messages may have been removed, so they are read again")
+
+    def _removals(self) -> object:
+        stream = self._cluster.controller.state.stream_by_id(self._stream.stream_id)
+        if stream is None:
+            return None
+        partition = stream.partitions[self._owned.partition]
+        return partition.erasures, partition.purged, stream.skips
 
     def _send_next(self, cutter: BatchCutter, frames: memoryview, max_records: int) -> None:
         owned = self._owned
