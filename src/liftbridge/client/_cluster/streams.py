@@ -91,7 +91,7 @@ class PartitionContents:
     """Messages per second that were stored in the last minute or two."""
     bytes_in: float | None = None
     messages_out: float | None = None
-    """Messages per second that the leader sent to subscribers in the last minute or two."""
+    """Messages per second that all replicas sent to subscribers in the last minute or two."""
     bytes_out: float | None = None
     mirror_lag: int | None = None
     """For a mirror, the number of committed offsets that it is behind its source. None while not copying."""
