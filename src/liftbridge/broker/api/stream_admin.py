@@ -217,7 +217,8 @@ class StreamAdmin:
     async def _warn_about_full_disks(self, stream: StreamRecord) -> list[str]:
         """Return a warning for each server that lacks the space to apply the size limits of a stream."""
         state = self._controller.state
-        servers = sorted({name for each in stream.partitions for name in each.replicas})
+        reachable = {self._controller.broker, *self._requests.linked()}  # others would only delay the edit
+        servers = sorted(reachable & {name for each in stream.partitions for name in each.replicas})
         answers = await self._requests.ask_all(
             filter(state.registry.alive, servers),
             TRY_RETENTION,
