@@ -169,7 +169,7 @@ class GroupCommitFlusher(FlushScheduler):
 
         token.run_sync_soon(end)
         if self._poller is not None:
-            self._poller.must_ask_trio = True
+            self._poller.interrupt()
 
 
 def _sync_all(logs: list[LogWriter], progress: SyncProgress) -> _Results:

@@ -19,6 +19,7 @@ Invariants:
 from __future__ import annotations
 
 import os
+import socket
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -56,6 +57,21 @@ def _idle_seconds() -> float:
 class SocketPoller(EpollLoop, trio.abc.Instrument):
     """The epoll set that watches all sockets and pipes of one event loop."""
 
+    def __init__(self) -> None:
+        self._interrupts, self._interrupter = socket.socketpair()
+        self._interrupter.setblocking(False)
+        self.add(self._interrupts.fileno(), self._on_interrupt, ReadCycle(), lambda _: None)
+
+    def interrupt(self) -> None:
+        """Make the poller notice a call to Trio that must not wait for the end of its slice. Thread-safe."""
+        with suppress(OSError):  # the poller has ended, or has yet to read earlier interrupts
+            self._interrupter.send(b"x")
+
+    def _on_interrupt(self) -> bool:
+        self._interrupts.recv(4096)
+        self.must_ask_trio = True
+        return True
+
     async def serve(self) -> None:
         """Call readers and writers until cancelled."""
         self.task = trio.lowlevel.current_task()
@@ -66,6 +82,8 @@ class SocketPoller(EpollLoop, trio.abc.Instrument):
                 self.run(_idle_seconds)
         finally:
             self.close()
+            self._interrupts.close()
+            self._interrupter.close()
 
 
 _poller: trio.lowlevel.RunVar[SocketPoller | None] = trio.lowlevel.RunVar("liftbridge poller")
