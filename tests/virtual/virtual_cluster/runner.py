@@ -30,11 +30,10 @@ import trio
 
 from virtual_cluster import disk, event_loop, line_counts, patches
 from virtual_cluster.network import Network
-from virtual_cluster.runs import Result, Run, run_environment
+from virtual_cluster.runs import CPU_LIMIT, Result, Run, run_environment
 from virtual_cluster.world import CURRENT, Process, describe, world
 
 VIRTUAL_LIMIT = 900
-CPU_LIMIT = 100
 ADDR_NO_RANDOMIZE = 0x40000
 # Each run would otherwise import these again.
 IMPORTED_LATE = ("anyio._backends._trio", "trio_asyncio")

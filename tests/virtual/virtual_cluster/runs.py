@@ -13,6 +13,7 @@ from itertools import zip_longest
 from pathlib import Path
 
 PROGRAM = Path(__file__).parents[1] / "run.py"
+CPU_LIMIT = 100  # seconds
 
 
 def run_environment() -> dict[str, str]:

@@ -20,9 +20,12 @@ from dataclasses import asdict
 
 import pytest
 
-from virtual_cluster.runs import PROGRAM, Result, Run, run_environment
+from virtual_cluster.runs import CPU_LIMIT, PROGRAM, Result, Run, run_environment
 
 SEED = int(os.environ.get("LIFTBRIDGE_VIRTUAL_SEED", "1"))
+# A run only computes, so its duration depends on how many processes share the cores, and the runner limits its
+# processor time instead. This timeout is for a run that blocks, and allows for a sixth of a core.
+TIMEOUT = 6 * CPU_LIMIT
 
 
 class RunServer:
@@ -74,4 +77,4 @@ def scenario(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     del test.__wrapped__  # pytest would take the test for a coroutine function
     test.__signature__ = inspect.Signature(list(inspect.signature(function).parameters.values())[1:])
     test.scenario = function
-    return test
+    return pytest.mark.timeout(TIMEOUT)(test)
