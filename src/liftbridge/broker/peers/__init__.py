@@ -2,8 +2,8 @@
 
 Each link is a long-lived bidirectional call of an internal gRPC service on the API port. Control
 links carry Raft messages, requests and responses (`control.py`, `priority_queues.py`). Data links
-carry replication (`data.py`), and publish links forwarded messages (`publish_link.py`); both are based on
-`inline_link.py`. Every link starts with a handshake that authenticates both sides (`handshake.py`).
+carry replication (`data.py`), and publish links forwarded messages (`publish_link.py`). All are based on
+`link.py`. Every link starts with a handshake that authenticates both sides (`handshake.py`).
 
 `peers.py` opens and accepts links, and `registry.py` lists the open ones. `call_pipe.py` gives both ends of
 a call the same interface, and `link_connection.py` opens outgoing connections. `link_limits.py` has

@@ -22,7 +22,7 @@ from liftbridge.core.raft import (
     decode_message,
     encode_message,
 )
-from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE
+from liftbridge.net.sockets import ReadCycle
 from liftbridge.util.containment import report_failure
 
 from . import link_limits
@@ -33,6 +33,7 @@ from .priority_queues import MessagePriority, MessageReassembler, PrioritySendQu
 
 RequestHandler: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
 
+_WORK = 16  # of one message, compared with a replicated batch
 _RAFT = 1
 _REQUEST = 2
 _RESPONSE = 3
@@ -73,14 +74,16 @@ class PeerControlLink(PeerLink):
         messages: HandshakeChannel,
         own: ServerIdentity,
         other: ServerIdentity,
+        read_cycle: ReadCycle,
         deliver: Callable[[RaftMessageBase], None],
         answer: RequestHandler,
     ) -> None:
-        super().__init__(messages, other)
+        super().__init__(messages, other, read_cycle)
+        self.handle = self._take_piece
         self._own = own
         self._deliver = deliver
         self._answer = answer
-        self._out = PrioritySendQueues()
+        self._out = PrioritySendQueues(self._send_soon)
         self._in = MessageReassembler()
         self._next_id = 1
         self._asked: dict[int, _PendingRequest] = {}
@@ -135,18 +138,24 @@ class PeerControlLink(PeerLink):
                 # The reader may still receive requests, which can no longer be handled.
                 self._answers = None
 
-    async def _write(self) -> None:
-        while True:
-            with trio.move_on_after(link_limits.HEARTBEAT_INTERVAL):
-                await self._out.waiting.wait()
-            await self._pipe.send(self._out.take() or EMPTY_MESSAGE)
+    def _send_soon(self) -> None:
+        if not self.read_cycle.before_end(self._on_sent):
+            with self.read_cycle:
+                self._on_sent()
 
-    async def _read(self) -> None:
-        while True:
-            for piece in await self._receive():
-                message = self._in.add(piece) if piece else None
-                if message is not None:
-                    self._take(*message)
+    def _on_sent(self) -> None:
+        # Pieces stay in their queues while the connection is full, so that urgent ones can overtake them.
+        while not self.output.queue and (piece := self._out.take()):
+            self.output.add_message(piece)
+            self.output.flush()
+
+    def _take_piece(self, piece: bytes) -> int:
+        try:
+            if piece and (message := self._in.add(piece)) is not None:
+                self._take(*message)
+        except LinkError as error:
+            self.lose(str(error))
+        return _WORK
 
     def _take(self, priority: MessagePriority, message: bytes) -> None:
         kind = message[0] if message else 0

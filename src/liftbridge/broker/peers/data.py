@@ -17,33 +17,29 @@ from liftbridge.net.sockets import ReadCycle
 
 from . import link_limits
 from .call_pipe import HandshakeChannel
-from .inline_link import InlineLink
+from .link import PeerLink
 from .model import LEVEL, PeerLinkKind, ServerIdentity
 
 
-class LinkToLeader(FollowerLinkEnd, InlineLink):
+class LinkToLeader(FollowerLinkEnd, PeerLink):
     """The follower's end of a replication link."""
 
     kind = PeerLinkKind.DATA
-    max_work = link_limits.MAX_INLINE_WORK
-    max_queued = link_limits.MAX_QUEUED_BYTES
 
     def __init__(
         self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle, window: int
     ) -> None:
-        InlineLink.__init__(self, messages, other, read_cycle)
+        PeerLink.__init__(self, messages, other, read_cycle)
         FollowerLinkEnd.__init__(self, self.output, window, link_limits.MAX_PAYLOAD_BYTES)
 
     def _add_periodic_records(self) -> None:
         self.return_credit()
 
 
-class LinkToFollower(LeaderLinkEnd, InlineLink):
+class LinkToFollower(LeaderLinkEnd, PeerLink):
     """The leader's end of a replication link. Its user must set `receiver` before it first waits."""
 
     kind = PeerLinkKind.DATA
-    max_work = link_limits.MAX_INLINE_WORK
-    max_queued = link_limits.MAX_QUEUED_BYTES
 
     def __init__(
         self,
@@ -53,7 +49,7 @@ class LinkToFollower(LeaderLinkEnd, InlineLink):
         window: int,
         level: int = LEVEL,
     ) -> None:
-        InlineLink.__init__(self, messages, other, read_cycle)
+        PeerLink.__init__(self, messages, other, read_cycle)
         LeaderLinkEnd.__init__(self, self.output, other.server_id, window, link_limits.QUANTUM)
         self._sends_clock = level >= 1
         self._due.set()  # a new leader may need the first echo for its lease

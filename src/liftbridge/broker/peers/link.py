@@ -1,10 +1,15 @@
-"""The common part of all links: tasks that read, write and detect silence.
+"""The common part of all links, which handle messages in the read cycle that receives them.
+
+What a cycle adds to `output` leaves in one frame at its end, so a message wakes no task
+(docs/internals/data-path.md). The link's tasks send heartbeats, and continue if the connection is full or one
+read has brought too much work.
 
 A link is lost when the other server closes it, violates the protocol, or is silent for too long. A
 server sends at least one message every `HEARTBEAT_INTERVAL`, so a working link is never silent.
 
-Invariant: whatever ends a link, `run` returns and `lost` has the reason. Only unexpected errors
-from `work` propagate.
+Invariants:
+- Messages are handled in order, and none after the link is lost.
+- Whatever ends a link, `run` returns and `lost` has the reason. Only unexpected errors from `work` propagate.
 """
 
 from __future__ import annotations
@@ -15,8 +20,14 @@ from typing import ClassVar
 
 import trio
 
+from liftbridge.broker.events import AutoResetEvent
+from liftbridge.native._replication import LinkOutput
+from liftbridge.native._wire import MessageIntake
+from liftbridge.net.sockets import ReadCycle
+from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.util.exception_groups import leaves
 
+from . import link_limits
 from .call_pipe import HandshakeChannel
 from .model import LinkError, PeerLinkKind, ServerIdentity
 
@@ -34,22 +45,37 @@ class PeerLink:
         other: the identity of the other server.
         dialed: the address that this server connected to, or None if the other server opened the link.
         lost: why the link is lost. None while it is open.
+        handle: handles a message, and may return how much work that was. It raises ValueError for an invalid
+            one, and must be set before the link's `work` first waits.
     """
 
     kind: ClassVar[PeerLinkKind]
+    max_work: ClassVar[float] = link_limits.MAX_INLINE_WORK  # without letting other tasks run
+    max_queued: ClassVar[float] = link_limits.MAX_QUEUED_BYTES
 
-    def __init__(self, messages: HandshakeChannel, other: ServerIdentity) -> None:
+    handle: Callable[[bytes], int | None]
+
+    def __init__(self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle) -> None:
+        self.read_cycle = read_cycle
         self.other = other
         self.dialed: tuple[str, int] | None = None
         self.lost: str | None = None
         self._pipe, self._early_messages = messages.end()
         self._scope = trio.CancelScope()
+        self._due = AutoResetEvent()
+        self.output = LinkOutput(
+            self._pipe.send_at_once, self._due.set, self.lose, read_cycle, self.max_queued
+        )
+        self._intake: MessageIntake | None = None
 
     def lose(self, reason: str) -> None:
         """Close the link. If it is already closed, the earlier reason is kept."""
         if self.lost is None:
             self.lost = reason
         self._scope.cancel()
+        self.output.close()
+        if self._intake is not None:
+            self._intake.close()
 
     async def run(self, max_silence: float, work: Callable[[], Awaitable[None]] | None = None) -> None:
         """Run the link until it is lost or `work` returns. `max_silence` is in seconds."""
@@ -90,19 +116,42 @@ class PeerLink:
             if now > due + _SUSPENSION_THRESHOLD:
                 excused = now
 
-    async def _receive(self) -> list[bytes]:
-        """Return the next messages. Raises LinkError."""
-        messages = self._early_messages
-        self._early_messages = []
-        return messages or await self._pipe.receive()
-
     async def _read(self) -> None:
-        """Process incoming messages without waiting for their consumers. Raises LinkError."""
-        raise NotImplementedError
+        if self.lost is not None:
+            return
+        self._intake = MessageIntake(self.handle, lambda error: self.lose(str(error)), self.max_work)
+        self._pipe.set_intake(self._intake)
+        messages = b"".join(map(message_frame, self._early_messages))
+        while True:
+            position = 0
+            while position < len(messages):
+                if position:
+                    await trio.lowlevel.checkpoint()
+                with self.read_cycle:
+                    position = self._intake.take(messages, position)
+            messages = await self._pipe.receive_batch()
 
     async def _write(self) -> None:
-        """Send queued messages and heartbeats. Raises LinkError."""
-        raise NotImplementedError
+        queue = self.output.queue
+        while True:
+            with trio.move_on_after(link_limits.HEARTBEAT_INTERVAL) as idle:
+                await self._due.wait()
+            with self.read_cycle:
+                self._add_periodic_records()
+                if idle.cancelled_caught:
+                    self.output.add_message(b"")
+                self.output.flush()
+            while queue:
+                await self._pipe.send(queue[0])
+                self.output.remove_sent()
+            with self.read_cycle:
+                self._on_sent()
+
+    def _add_periodic_records(self) -> None:
+        """Add what must be sent at least with each heartbeat."""
+
+    def _on_sent(self) -> None:
+        """Continue to send, because the queue is empty."""
 
     def _ended(self) -> None:
         """Wake the callers that wait for this link."""

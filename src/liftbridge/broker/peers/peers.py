@@ -216,7 +216,7 @@ class PeerLinkManager:
     async def _control(self, own: ServerIdentity, server_id: str, pipe: OutgoingPeerCall) -> None:
         """Open a control link, and run it until it is lost."""
         messages, other = await self._shake_hands(own, server_id, pipe, PeerLinkKind.CONTROL)
-        link = PeerControlLink(messages, own, other, self._deliver, self._answer)
+        link = PeerControlLink(messages, own, other, self.read_cycle, self._deliver, self._answer)
         link.dialed = pipe.address
         await self._run(link, answered=False)
 
@@ -501,7 +501,7 @@ class PeerLinkManager:
                 call.raise_max_message(link_limits.MAX_PAYLOAD_BYTES)
                 link = PublishLink(messages, other, self.read_cycle)
             else:
-                link = PeerControlLink(messages, own, other, self._deliver, self._answer)
+                link = PeerControlLink(messages, own, other, self.read_cycle, self._deliver, self._answer)
             self._links.make_room(link)
             await handshake.welcome()
             return link

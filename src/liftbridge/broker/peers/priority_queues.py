@@ -12,11 +12,10 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from enum import IntEnum
 
 import trio
-
-from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 
 from . import link_limits
 from .model import LinkError
@@ -42,15 +41,11 @@ _MAX_MESSAGE_BYTES = {
 }
 
 
-# The header byte of a message piece, indexed as [is the last piece][priority].
-_FIRST_BYTES = [[bytes([priority | last]) for priority in MessagePriority] for last in (0, _LAST)]
-
-
 class PrioritySendQueues:
-    """The outgoing messages of a control link, by priority. `waiting` is set while any are queued."""
+    """The outgoing messages of a control link, by priority. `on_put` is called after one is queued."""
 
-    def __init__(self) -> None:
-        self.waiting = trio.Event()
+    def __init__(self, on_put: Callable[[], None]) -> None:
+        self._on_put = on_put
         self._queues: list[deque[bytes]] = [deque() for _ in MessagePriority]
         self._sizes = [0] * len(MessagePriority)
         self._sent = [0] * len(MessagePriority)  # bytes already sent of each queue's first message
@@ -65,7 +60,7 @@ class PrioritySendQueues:
             return False
         self._queues[priority].append(message)
         self._sizes[priority] += size
-        self.waiting.set()
+        self._on_put()
         return True
 
     async def put_when_there_is_room(self, priority: MessagePriority, message: bytes) -> None:
@@ -75,29 +70,21 @@ class PrioritySendQueues:
             await self._room.park()
 
     def take(self) -> bytes:
-        """Remove and return about MAX_PIECE bytes of queued messages, the most urgent first."""
-        parts: list[bytes] = []
-        room = link_limits.MAX_PIECE
+        """Remove and return the next piece of the most urgent message, or no bytes if there is none."""
         for priority, queue in enumerate(self._queues):
-            while queue and room > 0:
+            if queue:
                 message = queue[0]
                 begin = self._sent[priority]
-                end = min(len(message), begin + room)
-                last = end == len(message)
-                parts.append(message_prefix(1 + end - begin))
-                parts.append(_FIRST_BYTES[last][priority])
-                parts.append(message[begin:end])
-                room -= end - begin + PREFIX_SIZE + 1
-                if last:
-                    queue.popleft()
-                    self._sizes[priority] -= len(message)
-                    self._sent[priority] = 0
+                end = self._sent[priority] = begin + link_limits.MAX_PIECE
+                if end < len(message):
+                    return b"%c%s" % (priority, message[begin:end])
+                queue.popleft()
+                self._sizes[priority] -= len(message)
+                self._sent[priority] = 0
+                if self._room:
                     self._room.unpark_all()
-                else:
-                    self._sent[priority] = end
-        if not any(self._queues):
-            self.waiting = trio.Event()
-        return b"".join(parts)
+                return b"%c%s" % (priority | _LAST, message[begin:])
+        return b""
 
 
 class MessageReassembler:

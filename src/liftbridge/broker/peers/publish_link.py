@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import math
 
-from .inline_link import InlineLink
+from .link import PeerLink
 from .model import PeerLinkKind
 
 
-class PublishLink(InlineLink):
+class PublishLink(PeerLink):
     """Either end of a publish link. Its user sets `handle`, and sends frames with `output.add_message`."""
 
     kind = PeerLinkKind.PUBLISH
