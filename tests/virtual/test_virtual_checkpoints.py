@@ -177,8 +177,8 @@ async def test_each_position_of_a_batch_has_its_own_result(cluster):
     created = state.streams[STREAM].creation_ns
     own, recreated, *_ = state.groups["g"].members["a"].share[STREAM]
     foreign = state.groups["g"].members["b"].share[STREAM][0]
-    refusals = await ask("a", (own, created), (recreated, created - 1), (foreign, created))
-    assert refusals == {recreated: Reason.STREAM_DELETED, foreign: Reason.ABORTED}
+    reasons = await ask("a", (own, created), (recreated, created - 1), (foreign, created))
+    assert reasons == {own: "", recreated: Reason.STREAM_DELETED, foreign: Reason.ABORTED}
     assert await ask("replaced", (recreated, created)) == {recreated: Reason.ABORTED}
     for partition, offset in (own, 7), (recreated, -1), (foreign, -1):
         cursor = await rpc("s1", "FetchCursor", stream=STREAM, partition=partition, cursorId="__group:g")

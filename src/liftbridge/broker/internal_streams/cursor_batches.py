@@ -33,7 +33,7 @@ RESPONSE_TIMEOUT = 10.0
 PARTITION_TIMEOUT = 8.0
 
 Results = dict[StreamPartition, int | Status]
-"""The offset or the error of each cursor. A cursor that was set may be left out."""
+"""The offset or the error of each cursor."""
 _Handler = Callable[[CursorBatch, int, Cursors], Awaitable[Mapping[bytes, CursorPosition | Status]]]
 
 
@@ -105,8 +105,9 @@ class CursorBatchRouter:
                 results = dict.fromkeys(cursors, _unavailable(number, "it is slow, or has too few replicas"))
             except RpcFailedError as error:
                 results = dict.fromkeys(cursors, error.status)
-            for key, result in results.items():
-                entry = answer.results.add(stream=cursors[key].stream, partition=cursors[key].partition)
+            for key, cursor in cursors.items():
+                entry = answer.results.add(stream=cursor.stream, partition=cursor.partition)
+                result = results.get(key, CursorPosition(cursor.offset))  # a set returns only refusals
                 if isinstance(result, CursorPosition):
                     entry.offset = result.offset
                 else:

@@ -153,7 +153,7 @@ class ClusterCalls:
         results = await self._cursors.ask(SET, batch, self._set_cursor) if changed else {}
         errors = {}
         for owned, position, offset in changed:
-            if isinstance(result := results.get((owned.stream, owned.partition), offset), int):
+            if isinstance(result := results[owned.key], int):
                 position.stored = offset
             else:
                 errors[owned] = RpcFailedError(result)

@@ -83,7 +83,6 @@ class PartitionFeed(RecordSender):
         self._last = FROM_OLDEST  # the offset after which reading continues
         self._reader_state = ""
         self._follows = False
-        self._refreshed_at = 0.0
         self._removals_at_start: object = None
         self._failures = 0
         self._failed_after = FROM_OLDEST  # `_last` at the time of the last failure
@@ -215,10 +214,8 @@ class PartitionFeed(RecordSender):
 
     async def _refresh_metadata(self) -> bool:
         """Return whether the follower has learned of all erasures, purges and skips so far."""
-        began = trio.current_time()
         with trio.move_on_after(FOLLOWER_TIMEOUT):
             await self._cluster.controller.wait_current()
-            self._refreshed_at = began
             return True
         return False
 
@@ -303,7 +300,8 @@ class PartitionFeed(RecordSender):
 
     async def _check_removals(self) -> None:
         """Raise UNAVAILABLE if records that were read ahead may have been erased, purged or skipped since."""
-        is_stale = self._follows and trio.current_time() > self._refreshed_at + _MAX_METADATA_AGE
+        age = trio.current_time() - self._cluster.controller.refreshed_at
+        is_stale = self._follows and age > _MAX_METADATA_AGE
         if (is_stale and not await self._refresh_metadata()) or self._removals() != self._removals_at_start:
             raise rpc_error(Reason.UNAVAILABLE, "messages may have been removed, so they are read again")
 
