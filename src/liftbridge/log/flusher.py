@@ -151,6 +151,11 @@ class GroupCommitFlusher(FlushScheduler):
             for log in share:
                 del self._requests[log], self._due[log]
             self._running += 1
+            self._count_threads(1)
+
+    def _count_threads(self, change: int) -> None:
+        if self._poller is not None:
+            self._poller.awaited_threads += change
 
     def _record_unexpected_error(self, error: BaseException | None) -> None:
         """Record an unexpected exception from a sync or a callback, for `run` or `drain` to raise."""
@@ -159,6 +164,7 @@ class GroupCommitFlusher(FlushScheduler):
 
     def _deliver(self, token: trio.lowlevel.TrioToken, taken: _Requests, synced: Outcome[_Results]) -> None:
         def end() -> None:
+            self._count_threads(-1)
             results: _Results = []
             try:
                 results = synced.unwrap()
@@ -168,8 +174,6 @@ class GroupCommitFlusher(FlushScheduler):
                 self._end_share(taken, results)
 
         token.run_sync_soon(end)
-        if self._poller is not None:
-            self._poller.interrupt()
 
 
 def _sync_all(logs: list[LogWriter], progress: SyncProgress) -> _Results:

@@ -595,6 +595,7 @@ class EpollLoop:
     syncing: bool
     may_spin: bool
     must_ask_trio: bool
+    awaited_threads: int
     task: object
     @property
     def spins(self) -> int: ...

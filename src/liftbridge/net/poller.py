@@ -19,11 +19,10 @@ Invariants:
 from __future__ import annotations
 
 import os
-import socket
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 import outcome
 import trio
@@ -34,6 +33,8 @@ from liftbridge.util.containment import run_contained
 
 # The environment variable lets tests cover the fallback without epoll on Linux.
 POSSIBLE = POLLER_POSSIBLE and not os.environ.get("LIFTBRIDGE_NO_POLLER")
+
+T = TypeVar("T")
 
 
 class MonotonicClock(trio.abc.Clock):
@@ -57,21 +58,6 @@ def _idle_seconds() -> float:
 class SocketPoller(EpollLoop, trio.abc.Instrument):
     """The epoll set that watches all sockets and pipes of one event loop."""
 
-    def __init__(self) -> None:
-        self._interrupts, self._interrupter = socket.socketpair()
-        self._interrupter.setblocking(False)
-        self.add(self._interrupts.fileno(), self._on_interrupt, ReadCycle(), lambda _: None)
-
-    def interrupt(self) -> None:
-        """Make the poller notice a call to Trio that must not wait for the end of its slice. Thread-safe."""
-        with suppress(OSError):  # the poller has ended, or has yet to read earlier interrupts
-            self._interrupter.send(b"x")
-
-    def _on_interrupt(self) -> bool:
-        self._interrupts.recv(4096)
-        self.must_ask_trio = True
-        return True
-
     async def serve(self) -> None:
         """Call readers and writers until cancelled."""
         self.task = trio.lowlevel.current_task()
@@ -82,8 +68,6 @@ class SocketPoller(EpollLoop, trio.abc.Instrument):
                 self.run(_idle_seconds)
         finally:
             self.close()
-            self._interrupts.close()
-            self._interrupter.close()
 
 
 _poller: trio.lowlevel.RunVar[SocketPoller | None] = trio.lowlevel.RunVar("liftbridge poller")
@@ -113,6 +97,17 @@ def recheck_deadlines() -> None:
     """Make the poller respect a deadline that a read callback has set, if it must be met within 25 ms."""
     if (poller := current_poller()) is not None:
         poller.must_ask_trio = True
+
+
+async def run_in_thread(work: Callable[[], T], limiter: trio.CapacityLimiter | None = None) -> T:
+    """Like `trio.to_thread.run_sync`, for work that a client waits for. The poller notices its end sooner."""
+    if (poller := current_poller()) is None:
+        return await trio.to_thread.run_sync(work, limiter=limiter)
+    poller.awaited_threads += 1
+    try:
+        return await trio.to_thread.run_sync(work, limiter=limiter)
+    finally:
+        poller.awaited_threads -= 1
 
 
 async def read_ready(fd: int, on_readable: Callable[[], bool], read_cycle: ReadCycle) -> None:

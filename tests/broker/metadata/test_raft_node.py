@@ -24,6 +24,7 @@ from liftbridge.broker.metadata.raft_node import (
     TooManyWaitersError,
 )
 from liftbridge.core.raft import (
+    AppendEntriesRequest,
     EntryKind,
     MembershipRefusal,
     RaftLogEntry,
@@ -188,21 +189,21 @@ async def test_nodes_apply_equal_entries_in_equal_order(tmp_path):
 
 async def test_followers_learn_commit_index_before_the_leader_applies(tmp_path, monkeypatch):
     """So all nodes apply a slow entry at the same time."""
+    commits, send = {}, Nodes._send
 
-    async def arrive(self: Nodes, name: int, data: bytes) -> None:
-        await trio.lowlevel.checkpoint()  # the task of a link hands it to that of a connection
-        if name in self.running:  # it may have been stopped meanwhile
-            self.running[name].deliver(decode_message(data))
+    def note_commit(self: Nodes, message) -> None:  # a link writes the message to its socket at once
+        if isinstance(message, AppendEntriesRequest):
+            commits[message.target] = message.commit
+        send(self, message)
 
-    monkeypatch.setattr(Nodes, "_arrive", arrive)
+    monkeypatch.setattr(Nodes, "_send", note_commit)
     async with nodes_of(tmp_path) as nodes:
         leader = await nodes.leader()
-        others = [each for each in nodes.running.values() if each is not leader]
         machine = next(nodes.machines[name] for name, each in nodes.running.items() if each is leader)
         heard, apply = [], machine.apply
 
         def note(index: int, data: bytes) -> object:
-            heard.append(max(each.core.commit for each in others) >= index)
+            heard.append(max(commits.values()) >= index)
             return apply(index, data)
 
         monkeypatch.setattr(machine, "apply", note)

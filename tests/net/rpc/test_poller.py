@@ -4,6 +4,7 @@ import itertools
 import math
 import os
 import socket
+import threading
 from functools import partial
 
 import pytest
@@ -222,6 +223,26 @@ async def test_work_of_trio_waits_for_one_poll_iteration_at_most(pair, cause):
             await woken.wait()
         assert len(calls) <= 9  # Trio may run the poller once more in each pass
         busy.cancel_scope.cancel()
+
+
+@needs_poller
+async def test_the_end_of_a_thread_that_a_client_waits_for_is_noticed_after_one_poll_iteration(pair):
+    ours, theirs = pair
+    calls, noticed_at, token = [], [], trio.lowlevel.current_trio_token()
+    may_end = threading.Event()
+    theirs.send(b"x")
+
+    def on_readable():
+        calls.append(None)
+        if len(calls) == 20_000:  # several slices after the last task
+            token.run_sync_soon(lambda: noticed_at.append(len(calls)) or may_end.set())
+        return True
+
+    async with trio.open_nursery() as busy:
+        busy.start_soon(read_ready, ours.fileno(), on_readable, ReadCycle())
+        await poller.run_in_thread(may_end.wait)
+        busy.cancel_scope.cancel()
+    assert noticed_at[0] <= 20_004
 
 
 @pytest.mark.parametrize("cause", ["thread", "timer"])

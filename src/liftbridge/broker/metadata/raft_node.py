@@ -56,6 +56,7 @@ from liftbridge.core.raft import (
     StoredRaftState,
 )
 from liftbridge.log.manifest import NO_JOURNAL_END, JournalEnd
+from liftbridge.net.poller import run_in_thread
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.sync_progress import SyncProgress
 
@@ -63,9 +64,6 @@ logger = logging.getLogger("liftbridge.metadata")
 
 # A node without other members ticks this many times slower, and notices a new member that much later.
 IDLE_TICK_FACTOR = 10
-# The event loop iterations needed to send a Raft message: one each for this task, the link and the
-# connection.
-PASSES_TO_SEND = 3
 # How long a leadership transfer to one voter may take.
 TRANSFER_TIMEOUT = 1.0
 # A snapshot is due when replaying the entries since the last one would take longer than REPLAY_SECONDS, and
@@ -316,7 +314,8 @@ class RaftNode:
         with self._crashing_on_error():
             self._pump()
         self._announce_role()
-        self._wakeup.set()
+        if self._queue or self._waiting:
+            self._wakeup.set()
 
     @contextmanager
     def _crashing_on_error(self) -> Iterator[None]:
@@ -382,8 +381,7 @@ class RaftNode:
             for ready in taken:
                 await self._finish(ready)
             self._pump()
-            is_due = self.journal.snapshot_due or self._replay_is_long or self._needs_snapshot()
-            if is_due and not self._queue:
+            if self._is_snapshot_due and not self._queue:
                 await self._take_snapshot()
                 self._pump()
 
@@ -399,7 +397,10 @@ class RaftNode:
             for question in ready.unanswered:
                 if question in self._pending_reads:
                     self._pending_reads[question].finish(None, NotRaftLeaderError())
-            self._queue.append(ready)
+            if ready.stores or ready.committed or self._queue or self._lock.locked() or self._is_snapshot_due:
+                self._queue.append(ready)
+            else:
+                self._on_persisted(ready)  # such as a heartbeat, after which nothing waits for the disk
 
     async def _finish(self, ready: RaftReadyBatch) -> None:
         """Finish a persisted `RaftReadyBatch`: send its deferred messages and apply its committed entries.
@@ -410,15 +411,15 @@ class RaftNode:
         """
         if ready.snapshot is not None:
             await self._install(ready.snapshot)
-        self.core.persisted(ready.token)
-        for message in ready.later:
-            self._send(message)
-        if ready.committed and self.leads and not self.alone:
-            for _ in range(PASSES_TO_SEND):
-                await trio.lowlevel.cancel_shielded_checkpoint()
+        self._on_persisted(ready)
         for entry in ready.committed:
             await self._apply(entry)
             await trio.lowlevel.cancel_shielded_checkpoint()
+
+    def _on_persisted(self, ready: RaftReadyBatch) -> None:
+        self.core.persisted(ready.token)
+        for message in ready.later:
+            self._send(message)
 
     def _announce_role(self) -> None:
         """Wake the tasks waiting for a role change. Log an error if the leader's snapshot is too large."""
@@ -488,7 +489,7 @@ class RaftNode:
             self._record_end(NO_JOURNAL_END if is_alone else journal.end)
 
         with self._timing_writes():
-            await trio.to_thread.run_sync(store)
+            await run_in_thread(store)
 
     @contextmanager
     def _timing_writes(self) -> Iterator[None]:
@@ -524,6 +525,10 @@ class RaftNode:
         if waiter is not None:
             # Another leader may have replaced the entry at this index.
             waiter.finish(result, None if entry.term == waiter.term else NotRaftLeaderError(begun=True))
+
+    @property
+    def _is_snapshot_due(self) -> bool:
+        return self.journal.snapshot_due or self._replay_is_long or self._needs_snapshot()
 
     @property
     def _replay_is_long(self) -> bool:

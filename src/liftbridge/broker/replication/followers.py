@@ -46,6 +46,7 @@ from liftbridge.native._replication import (
     LinkedPartition,
     SendCycle,
 )
+from liftbridge.net.poller import run_in_thread
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.containment import report_failure
@@ -409,7 +410,7 @@ class PartitionFollowerTracker(FollowerSessions):
             try:
                 payload, described = read(nowait=True)
             except BlockingIOError:
-                payload, described = await trio.to_thread.run_sync(partial(read, nowait=False))
+                payload, described = await run_in_thread(partial(read, nowait=False))
         except (OSError, LogError) as error:
             return self._unreadable(place.next_offset, error)
         with follower.link.read_cycle:

@@ -3,9 +3,10 @@
 # One iteration of Trio's run loop costs more than handling a message, and the next message often follows soon. So after
 # handling its events, the loop waits for more, unless Trio has a task to run, an expired deadline or a call from a
 # thread. While it waits, the loop cannot see Trio's own sockets or finishing threads, so it also returns to Trio at the
-# end of a slice. Those matter most when an event has just woken a task. A slice then lasts SLICE_NS, or IDLE_NS without
-# an event, and if such waits time out, the loop backs off and leaves the waiting to Trio. Later slices grow with the
-# time since that task, up to MAX_SLICE_NS. Tasks that a timer wakes do background work, and do not shorten them.
+# end of a slice. Those matter most when an event has just woken a task, or a client waits for a thread. A slice then
+# lasts SLICE_NS, or IDLE_NS without an event, and if such waits time out, the loop backs off and leaves the waiting to
+# Trio. Later slices grow with the time since that task, up to MAX_SLICE_NS. Tasks that a timer wakes do background
+# work, and do not shorten them.
 #
 # Asking Trio for its state costs as much as a message, too. The loop is therefore a Trio instrument, which is told of
 # the next deadline and of each task that becomes ready. It asks only while a worker thread is likely to finish, and
@@ -68,7 +69,8 @@ cdef class EpollLoop:
     cdef uint64_t ready_tasks  # how many tasks have become ready since Trio began to wait
     cdef long long task_woken_at  # by an event; a worker thread is likely to finish within SLICE_NS after that
     cdef public object task  # the poller's own
-    cdef public bint must_ask_trio  # set by a callback that has changed a deadline, or by a thread that has called Trio
+    cdef public bint must_ask_trio  # set by a callback that has changed a deadline
+    cdef public int awaited_threads  # how many running worker threads a client waits for
     cdef public bint syncing  # whether an fsync is in progress, which takes longer than a response from NATS
     cdef public bint may_spin  # whether the loop may busy-wait
     cdef readonly uint64_t spins  # how many times the loop has busy-waited
@@ -139,7 +141,7 @@ cdef class EpollLoop:
         cdef PollEvent[64] events
         cdef long long now = poll_now()
         cdef long long since_task = now - self.task_woken_at
-        cdef bint is_short = since_task < SLICE_NS
+        cdef bint is_short = since_task < SLICE_NS or self.awaited_threads
         cdef long long until = now + (SLICE_NS if is_short else min(3 * since_task, <long long> MAX_SLICE_NS))
         cdef int count = poll_wait(self.epoll_set, events, 0)
         while count or self.resting:
@@ -148,7 +150,9 @@ cdef class EpollLoop:
                 self.rest()  # run the idle callbacks while the disk syncs, so that they do not delay the acks
             if self.ready_tasks > 1 or (now := poll_now()) >= min(until, self.trio_due):
                 break
-            if now < self.task_woken_at + SLICE_NS or self.must_ask_trio:
+            if self.awaited_threads and not is_short:
+                break
+            if now < self.task_woken_at + SLICE_NS or self.awaited_threads or self.must_ask_trio:
                 self.must_ask_trio = False
                 self.trio_due = now + <long long> (min(<double> idle_seconds(), 60) * 1e9)
                 if self.trio_due <= now:

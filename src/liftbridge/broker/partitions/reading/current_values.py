@@ -20,8 +20,6 @@ from collections.abc import AsyncIterator, Collection, Iterable
 from dataclasses import replace
 from functools import partial
 
-import trio
-
 from liftbridge._log import KeyTable, NewestOffsets
 from liftbridge.broker.partitions.reading.availability import wait_committed
 from liftbridge.broker.partitions.reading.key_reads import check_keyed
@@ -35,6 +33,7 @@ from liftbridge.broker.partitions.reading.subscriptions import (
     read_messages,
 )
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.net.poller import run_in_thread
 from liftbridge.net.rpc import EncodedGrpcMessages, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
@@ -144,7 +143,7 @@ async def _newest_offsets(
         return _ListedOffsets((each for each in found if each in offsets), offsets.stop)
     window = offsets[:_OFFSETS_PER_WINDOW]
     find = partial(NewestOffsets, table, window.start, window.stop, tombstones=tombstones)
-    return await trio.to_thread.run_sync(find, limiter=read_limits().key_tables)
+    return await run_in_thread(find, limiter=read_limits().key_tables)
 
 
 def _key_table(partition: PartitionReplica) -> KeyTable:

@@ -12,6 +12,7 @@ from functools import partial
 import trio
 
 from liftbridge.broker.partitions.reading.frame_cache import Read
+from liftbridge.net.poller import run_in_thread
 
 _FILTER_THREADS = 8
 _PLAIN_THREADS = 32
@@ -55,6 +56,6 @@ async def read_soon(read: Callable[..., Read]) -> Read:
     try:
         result = read(nowait=True)
     except BlockingIOError:
-        return await trio.to_thread.run_sync(partial(read, nowait=False), limiter=limits.plain_reads)
+        return await run_in_thread(partial(read, nowait=False), limiter=limits.plain_reads)
     limits.burst_bytes += len(result[0])
     return result

@@ -29,6 +29,7 @@ from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log import LogOptions
 from liftbridge.log.search import FilteredLogReader
 from liftbridge.native._replication import REPORT_OFFSETS, ScanProgress
+from liftbridge.net.poller import run_in_thread
 from liftbridge.net.rpc import NonblockingResponseSender, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFilter
@@ -110,7 +111,7 @@ class FilteredScan(ScanProgress):
         limits = read_limits()
         self.only.reset()  # a read may return without using the filter, leaving stale counts
         if self.slow:
-            return await trio.to_thread.run_sync(read, limiter=limits.slow_filters)
+            return await run_in_thread(read, limiter=limits.slow_filters)
         try:
             if offsets <= _FEW_OFFSETS:
                 await trio.lowlevel.checkpoint()
@@ -118,7 +119,7 @@ class FilteredScan(ScanProgress):
             async with limits.event_loop:
                 return read(nowait=True)
         except BlockingIOError:
-            return await trio.to_thread.run_sync(read, limiter=limits.filtered_reads)
+            return await run_in_thread(read, limiter=limits.filtered_reads)
 
     @property
     def has_skipped(self) -> bool:
