@@ -21,7 +21,7 @@ class Copies(wire.NatsRepublishBuffer):
         pass
 
 
-class Server:
+class Server(wire.LaneSupervision):
     """One server with the stream `s`. It is also the supervisor of its lanes."""
 
     def __init__(self, cluster, name, partitions):
@@ -39,8 +39,9 @@ class Server:
         self.lanes = self.router.lanes
         self.lanes.supervisor = self
         self.lanes.budget = wire.SharedBufferBudget(1 << 30, 1 << 30, 1 << 20)
-        own_results = wire.FrameWriter(self.lanes.receive_results)
-        self.receiver = wire.PartReceiver(self.table, own_results, lambda *_: (False, "it does not lead"))
+        self.receiver = wire.PartReceiver(self.table, self.lanes)
+        self.holder = wire.CopyHolder()
+        self.holder.budget = self.lanes.budget
         self.via_nats = False
         self.flushing = []
 
@@ -93,12 +94,6 @@ class Server:
     def flush_nats(self, lane):
         self.flushing.append(lane)
 
-    def explain_timeout(self, lane):
-        return "the leader has sent no ack"
-
-    def wake(self):
-        pass
-
 
 class Partition:
     """The owner of the current leader's sink. `values` is the partition's log."""
@@ -123,8 +118,9 @@ class Partition:
             mark=wire.copy_mark(STREAM_ID, self.number), **self._limits,
         )  # fmt: skip
         self.sink.refusal = "UNKNOWN", "the disk is full"
+        copier = wire.PartitionCopier(leader.copies, leader.holder, wire.copy_mark(STREAM_ID, self.number), 7)
         self.intake = leader.route.intakes[self.number] = wire.PartitionIntake(
-            leader.table, self.sink, 7, lambda: self.is_shared, lambda callback: callback(True)
+            leader.table, self.sink, copier, lambda: self.is_shared, lambda callback: callback(True)
         )
 
     def elect(self, leader, kept):

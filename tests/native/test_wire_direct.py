@@ -94,7 +94,7 @@ def test_message_through_nats_waits_for_those_in_the_lane(leader):
     leader.set_route(via_nats=True)
     assert (leader.publish(b"b"), leader.call.obstacle) == ([], PublishWaitReason.LANE_NOT_EMPTY)
     leader.partition.commit()
-    assert leader.call.obstacle_detail.is_finished
+    assert [part.is_finished for part in leader.call.obstacle_detail] == [True]
     assert not is_copy(*leader.publish(b"b"))
 
 
@@ -145,6 +145,46 @@ def test_copies_take_limited_memory_while_nats_confirms_none(leader):
     assert UNCONFIRMED_LIMIT < leader.copies.size <= UNCONFIRMED_LIMIT + len(value)
     leader.cluster.settle()
     assert leader.reasons() == [""] * 20
+
+
+def values_in(payloads):
+    return [api_pb2.Message.FromString(payload[8:]).value for payload in payloads]
+
+
+def test_only_copies_that_were_held_before_a_trace_are_dropped(leader):
+    copier, holder = leader.partition.intake.copier, leader.server.holder
+    copier.may_hold = True
+    assert leader.publish(b"a", b"b") == []
+    end = copier.held_end
+    assert leader.publish(b"c") == []
+    copier.drop_held(end)
+    copier.send_held()
+    copier.drop_held(end)
+    assert (values_in(leader.take_payloads()), leader.stored()) == ([b"c"], [b"a", b"b", b"c"])
+    assert (holder.saved, holder.size, holder.holding) == (2, 0, {})
+
+
+@pytest.mark.parametrize("cause", ["larger message", "end of the leadership"])
+def test_held_copies_are_sent_first(leader, cause):
+    leader.partition.intake.copier.may_hold = True
+    leader.publish(b"a", b"b")
+    if cause == "larger message":
+        assert values_in(leader.publish(bytes(1000))) == [b"a", b"b", bytes(1000)]
+    else:
+        leader.partition.intake.close()
+        assert values_in(leader.take_payloads()) == [b"a", b"b"]
+
+
+def test_held_copies_stay_within_their_share_of_the_budget(tmp_path):
+    value = bytes(500_000)
+    leader = Leader(tmp_path, value)
+    leader.partition.intake.copier.may_hold = True
+    held = 0
+    while not (sent := leader.publish(value)):
+        leader.partition.commit()
+        held += 1
+        assert leader.server.lanes.budget.held == leader.server.holder.size <= 32 << 20
+    assert len(sent) == held + 1 > 60
 
 
 def test_only_unconfirmed_copies_are_sent_again(leader):

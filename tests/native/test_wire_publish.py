@@ -614,7 +614,6 @@ def test_ack_of_another_stream_does_not_answer_a_publish(owner, error):
     for other in ("order", "orders2", "ORDERS", ""):
         assert owner.deliver(inbox, ack_envelope(stream=other, ackError=error)) == []
     assert (call.responses.outstanding, call.responses.take_answers()) == (1, b"")
-    assert call.responses.other == b"order"
     assert owner.deliver(inbox, ack_envelope(stream="orders", offset=7)) == [call.responses.owner]
     assert call.responses.outstanding == 0
 

@@ -11,6 +11,19 @@ PUBLISH_LANES = (
         [f"{STUBS}::test_partitions_are_added"],
     ),
     Bug(
+        "copies-dropped-after-the-previous-trace",
+        [
+            Edit(
+                "broker/partitions/nats/interest.py",
+                "        receivers = await self._tracer",
+                "        for copier, _, held_end in questions:\n"
+                "            copier.drop_held(held_end)\n"
+                "        receivers = await self._tracer",
+            )
+        ],
+        ["tests/system/server/test_server_interest.py::test_subscribers_come_and_go"],
+    ),
+    Bug(
         "parts-never-time-out",
         [Edit("broker/publishing/supervisor.py", "self._lanes.expire(timeout,", "self._lanes.expire(1e9,")],
         [f"{STUBS}::test_majority_stays_away"],

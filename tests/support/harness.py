@@ -479,7 +479,10 @@ class Server:
 class Nats:
     """A nats-server of its own, for servers that do not embed one. `port` is kept over restarts."""
 
-    def __init__(self, directory: Path, config: str = "", port: int = -1) -> None:
+    def __init__(
+        self, directory: Path, config: str = "", port: int = -1, program: Path | None = None
+    ) -> None:
+        self.program = program or find_nats_server()
         self.directory = directory
         self.config = config
         self.port = port
@@ -501,7 +504,7 @@ class Nats:
         file = self.directory / "nats-server.conf"
         file.write_text(f"host: 127.0.0.1\nport: {self.port}\nports_file_dir: {ports}\n{self.config}\n")
         self.process = subprocess.Popen(
-            [str(find_nats_server()), "-c", str(file)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            [str(self.program), "-c", str(file)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
         found = until(
             lambda: [path for path in ports.iterdir() if path.stat().st_size],

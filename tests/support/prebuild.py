@@ -18,6 +18,7 @@ BUILDS = {
     **{f"examples/{each}": partial(client_builds.example, each) for each in client_builds.EXAMPLES},
     "python-liftbridge": client_builds.python_liftbridge,
     "the tests of gufo-liftbridge": client_builds.gufo_tests,
+    "nats-server 2.10": client_builds.nats_without_traces,
     "the nats.go publisher": client_builds.nats_go,
 }
 

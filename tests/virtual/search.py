@@ -1,10 +1,11 @@
-"""Searches for bugs with many runs of test_virtual_{matrix,random,damage,groups,nats_cluster,isolation}.py.
+"""Searches for bugs with many runs of the scenarios in this folder.
 
     matrix   every fault against every role, alone and with a restart of the other servers, and then all pairs
     random   random runs, without end
     damage   damaged files, with and without replicas that leave, in every combination of three choices
     groups   members that are slow, hang, fail or read from followers while servers fail, without end
     nats     plain messages for two streams while NATS servers and servers fail, without end
+    interest subscribers on NATS that come and go while copies are dropped and servers fail, without end
     isolation  producers beside a slow, full or dead server, with expiring tokens, without end
     all      the single faults of the leader, and then all of these but damage in turn
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
@@ -89,20 +90,27 @@ def nats_runs(seed: int) -> Iterator[Run]:
         yield Run("test_virtual_nats_cluster", "test_series_of_faults", {"faults": faults}, each)
 
 
+def interest_runs(seed: int) -> Iterator[Run]:
+    for each in itertools.count(seed * 10**6):
+        yield Run("test_virtual_interest", "test_subscribers_come_and_go", {}, each)
+
+
 def isolation_runs(seed: int) -> Iterator[Run]:
     for each in itertools.count(seed * 10**6):
         yield Run(isolation.__name__, "test_bystanders", isolation.draw_case(random.Random(each)), each)
 
 
 def planned_runs(kind: str, seed: int) -> Iterator[Run]:
+    endless = {
+        "groups": group_runs,
+        "nats": nats_runs,
+        "interest": interest_runs,
+        "isolation": isolation_runs,
+    }
     if kind == "damage":
         return damage_runs(seed)
-    if kind == "groups":
-        return group_runs(seed)
-    if kind == "nats":
-        return nats_runs(seed)
-    if kind == "isolation":
-        return isolation_runs(seed)
+    if kind in endless:
+        return endless[kind](seed)
     seeds = itertools.count(seed * 10**6)
     randoms = (Run("test_virtual_random", "test_random_faults", {}, each) for each in seeds)
     if kind == "random":
@@ -113,7 +121,7 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
     if kind == "matrix":
         return itertools.chain(first, *parts)
     in_turn = itertools.chain.from_iterable(
-        itertools.zip_longest(randoms, *parts, group_runs(seed), nats_runs(seed), isolation_runs(seed))
+        itertools.zip_longest(randoms, *parts, *(runs(seed) for runs in endless.values()))
     )
     return itertools.chain(first, filter(None, in_turn))
 
@@ -121,7 +129,7 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
 def source_version() -> str:
     """Return a digest of everything that decides the result of a run."""
     digest = hashlib.sha256()
-    for name in ("matrix", "random", "damage", "groups", "nats_cluster"):
+    for name in ("matrix", "random", "damage", "groups", "nats_cluster", "interest", "isolation"):
         digest.update((TESTS / f"virtual/test_virtual_{name}.py").read_bytes())
     for folder in (
         line_counts.source_directory(),
@@ -206,7 +214,8 @@ class Search:
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument(
-        "kind", choices=("matrix", "random", "damage", "groups", "nats", "isolation", "all", "repeat")
+        "kind",
+        choices=("matrix", "random", "damage", "groups", "nats", "interest", "isolation", "all", "repeat"),
     )
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(

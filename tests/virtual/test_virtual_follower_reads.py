@@ -364,6 +364,21 @@ async def test_member_ends_with_a_read_only_stream(cluster):
 
 
 @scenario
+async def test_member_outlasts_a_restore_of_its_stream(cluster):
+    async with replicated_stream(cluster) as client:
+        member = await member_at_follower(cluster)
+        definition = (await rpc(CONTROLLER, "ExportStream", stream=STREAM)).definition
+        await client.delete_stream(STREAM)
+        await rpc(CONTROLLER, "BeginRestore", definition=definition, restore_id=bytes(16))
+        restored = Member(cluster, group="new")
+        await trio.sleep(10)
+        assert (member.end, restored.end) == (None, None)
+        await client.set_readonly(STREAM, readonly=False)
+        await publish(2)
+        await restored.expect(range(2))
+
+
+@scenario
 async def test_member_outlasts_a_pause(cluster):
     async with replicated_stream(cluster) as client:
         member = await member_at_follower(cluster)

@@ -1,19 +1,23 @@
 """Publishing through a server that does not lead: each request is answered, and stored once and in order."""
 
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 import trio
 from batch_calls import BY_KEY, results
 from virtual_cluster.calls import all_messages, all_values, create, poll_for, refused, rpc, send
 from virtual_cluster.disk import LOGS
+from virtual_cluster.nats_client import nats_subscriber
 from virtual_cluster.raw_rpc import call as call_without_deadline
 from virtual_cluster.raw_rpc import open_call
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, form_quiet, start, stop, wait_isr, wait_log
-from virtual_cluster.steps import STREAM, move, within
+from virtual_cluster.steps import STREAM, elect, move, within
+from virtual_cluster.world import world
 
 from liftbridge.client import StatusCode
+from liftbridge.proto import api_pb2
 
 SIZE = 20  # of a batch
 NUMBERS = pytest.mark.parametrize("producer", [0, 7])
@@ -78,6 +82,69 @@ async def test_client_does_not_notice_the_failure_of_a_leader(cluster, fault, pr
             offsets = [offset for _ in range(8) for offset in results(await call.receive())]
     assert offsets == list(range(SIZE, 9 * SIZE))
     assert await all_values("s3") == values(0, 9)
+
+
+@NUMBERS
+@pytest.mark.parametrize("twin_leader", ["s1", "s2"])
+@scenario
+async def test_killed_leader_loses_and_reorders_nothing_with_two_streams_on_a_subject(
+    cluster, producer, twin_leader
+):
+    def request(index):
+        return batch(index, producer) | {"partition": 0, "unacked": SIZE * index}
+
+    await prepare(cluster)
+    await create("s1", "twin", subject=STREAM, replicationFactor=3)
+    async with cluster.client() as client:
+        await elect(client, twin_leader, "twin")
+    async with open_call("s3", "PublishBatches", **request(0)) as call:
+        assert not (await call.receive()).refusals
+        await trio.sleep(2)  # for the followers of the twin to listen
+        cluster.disks["s1"].slow_down(0.3, only=LOGS)  # the next leader has batches that are not acked
+        for index in range(1, 9):
+            await call.send(**request(index))
+            await trio.sleep(0.1 if index < 4 else 1)
+            if index == 2:
+                cluster.kill("s2")
+        with within(15, "all batches are acked"):
+            offsets = [offset for _ in range(8) for offset in results(await call.receive())]
+    assert offsets == list(range(SIZE, 9 * SIZE))
+    assert await all_values("s3") == values(0, 9)
+    await poll_for(values(0, 9), lambda: all_values("s3", "twin"))
+
+
+@pytest.mark.parametrize("calls", ["one", "one after the other"])
+@scenario
+async def test_streams_with_identical_subjects_store_a_publishers_messages_in_its_order(cluster, calls):
+    await prepare(cluster)
+    await create("s1", "twin", subject=STREAM, replicationFactor=3)
+    async with cluster.client() as client:
+        await elect(client, "s1", "twin")
+    requests = [{"stream": world.choices.choice((STREAM, "twin")), "value": each} for each in values(0, 2)]
+    if calls == "one":
+        async with open_call("s3", "PublishAsync", **requests[0]) as call:
+            for request in requests[1:]:
+                await call.send(**request)
+            assert not any([(await call.receive()).HasField("asyncError") for _ in requests])
+    else:
+        for request in requests:
+            await send(world.choices.choice(cluster.names), **request)
+    for stream in STREAM, "twin":
+        await poll_for(values(0, 2), partial(all_values, "s3", stream))
+
+
+@pytest.mark.parametrize("has_deadline", [True, False])
+@scenario
+async def test_ack_reaches_the_inbox_of_the_client_after_a_failover(cluster, has_deadline):
+    await prepare(cluster)
+    async with nats_subscriber(cluster, "inbox") as nats:
+        cluster.kill("s2")
+        publish = rpc if has_deadline else call_without_deadline
+        response = await publish("s3", "Publish", stream=STREAM, ackPolicy="ALL", ackInbox="inbox")
+        with within(10, "the ack arrives"):
+            ack = api_pb2.Ack.FromString(await nats.receive())
+    assert (ack.stream, ack.offset, ack.ackInbox, ack.ackError) == (STREAM, 0, "inbox", api_pb2.Ack.OK)
+    assert response.ack.ackInbox == ("inbox" if has_deadline else "")
 
 
 @scenario

@@ -12,7 +12,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from liftbridge.protocol.subjects import NATS_ACCOUNT_STATISTICS
+from liftbridge.protocol.subjects import NATS_ACCOUNT_STATISTICS, NATS_MQTT_CHECK
 
 ACK_INBOXES = "_INBOX.>"
 """The default subjects on which NATS clients receive replies."""
@@ -50,7 +50,7 @@ def users(namespace: str, subjects: Sequence[str]) -> Sequence[NatsUser]:
     return (
         NatsUser(
             "server",
-            SubjectPermissions([internal, ACK_INBOXES, NATS_ACCOUNT_STATISTICS, *subjects]),
+            SubjectPermissions([internal, ACK_INBOXES, NATS_ACCOUNT_STATISTICS, NATS_MQTT_CHECK, *subjects]),
             SubjectPermissions([internal, *subjects]),
         ),
         # NATS treats an empty allow list as allowing everything, so deny everything explicitly.

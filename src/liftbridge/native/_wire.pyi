@@ -378,22 +378,39 @@ class FrameWriter:
     def __init__(self, send: Callable[[bytes], object], read_cycle: ReadCycle | None = None) -> None: ...
 
 class PartReceiver(FrameWriter):
-    def __init__(
-        self,
-        table: RouteTable,
-        own_results: FrameWriter,
-        explain: Callable[[bytes, int], tuple[bool, str]],
-        postpone: Callable[[bytes, int], str] | None = None,
-        space: object = None,
-    ) -> None: ...
+    def __init__(self, table: RouteTable, lanes: LaneTable, space: object = None) -> None: ...
     def receive(self, frame: bytes, results: FrameWriter) -> int: ...
 
+class CopyHolder:
+    holding: Final[dict[PartitionCopier, None]]
+    size: Final[int]
+    saved: Final[int]
+    budget: SharedBufferBudget | None
+    def is_urgent(self) -> bool: ...
+    def on_busy(self, copier: PartitionCopier) -> None: ...
+    def wake(self) -> None: ...
+
+class PartitionCopier:
+    route: Final[StreamRoute]
+    partition: Final[int]
+    copy_subject: Final[bytes]
+    held_end: Final[int]
+    may_hold: bool
+    next_trace: float
+    trace_delay: float
+    def __init__(
+        self, copies: NatsRepublishBuffer, holder: CopyHolder, mark: bytes, producer: int
+    ) -> None: ...
+    def drop_held(self, end: int) -> None: ...
+    def send_held(self) -> int: ...
+
 class PartitionIntake:
+    copier: Final[PartitionCopier]
     def __init__(
         self,
         table: RouteTable,
         sink: PartitionSink,
-        producer: int,
+        copier: PartitionCopier,
         is_shared: Callable[[], bool],
         confirm: Callable[[Callable[[bool], None]], None],
     ) -> None: ...
@@ -428,6 +445,7 @@ class PublishLane:
     writer: FrameWriter | None
     via_nats: bool
     is_numbered: bool
+    twins: list[tuple[StreamRoute, int]] | None
     is_preparing: Final[bool]
     def last_unordered_part(self, owner: CallResponses[Any] | None) -> Part | None: ...
     def retry(self, writer: FrameWriter | None, max_cost: int = ...) -> None: ...
@@ -437,8 +455,18 @@ class PublishLane:
     def refuse_as_readonly(self) -> None: ...
     def fail_queued(self, cause: str) -> None: ...
 
+class LaneSupervision:
+    def locate(self, lane: PublishLane) -> None: ...
+    def prepare(self, lane: PublishLane) -> None: ...
+    def flush_nats(self, lane: PublishLane) -> None: ...
+    def wake(self) -> None: ...
+    def explain_timeout(self, lane: PublishLane) -> str: ...
+    def explain_missing_leader(self, stream_id: bytes, partition: int) -> tuple[bool, str]: ...
+    def postpone(self, stream_id: bytes, partition: int) -> str: ...
+
 class LaneTable:
-    supervisor: object
+    supervisor: LaneSupervision
+    carries_inboxes: bool
     budget: SharedBufferBudget | None
     version: int
     stalled: Final[dict[PublishLane, None]]
@@ -483,7 +511,6 @@ class CallResponses(Generic[_Owner]):
     lost: Final[bool]
     has_unanswered: Final[bool]
     end_cause: Final[tuple[str, str] | None]
-    other: Final[bytes]
     outstanding: Final[int]
     is_settled: Final[bool]
     def busy_lanes(self) -> list[PublishLane]: ...
@@ -498,6 +525,7 @@ class PublishCall(InlineRequestHandler, Generic[_Owner]):
     kind: Final[PublishCallKind]
     responses: CallResponses[_Owner]
     silent: bool
+    is_internal: bool
     denied: int
     meter: QuotaMeter | None
     credit: int

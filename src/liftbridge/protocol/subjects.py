@@ -10,6 +10,8 @@ from collections.abc import Sequence
 
 # Every NATS server that has connections of the sender's account responds to a request on this subject.
 NATS_ACCOUNT_STATISTICS = "$SYS.REQ.ACCOUNT.PING.STATZ"
+# A JetStream stream records this subject in every account that has had an MQTT client.
+NATS_MQTT_CHECK = "$MQTT.msgs.liftbridge.trace"
 
 
 def has_wildcards(tokens: Sequence[str]) -> bool:

@@ -149,15 +149,19 @@ def test_load_balance_group_is_left_to_nats(api, nats):
     ("own", "other", "partitions"),
     [("a", "a", 1), ("*", "*", 1), ("a.2", "a", 3)],
 )
-def test_identical_subjects_of_streams_are_left_to_nats_while_they_exist(api, nats, own, other, partitions):
+def test_streams_with_identical_subjects_store_a_calls_messages_in_its_order(api, own, other, partitions):
     base = fresh()
-    stream = create(api, subject=f"{base}.{own}")
-    arrived = nats.subscribe(f"{base}.{own}")
-    publish_directly(api, arrived, stream)
-    second = create(api, subject=f"{base}.{other}", partitions=partitions)
-    assert goes_through_nats(api, arrived, stream)
-    api.DeleteStream(api_pb2.DeleteStreamRequest(name=second), timeout=TIMEOUT)
-    publish_directly(api, arrived, stream)
+    first = create(api, subject=f"{base}.{own}"), 0
+    second = create(api, subject=f"{base}.{other}", partitions=partitions), partitions - 1
+    values = numbered(30)
+    requests = [
+        PublishRequest(stream=stream, partition=partition, value=value)
+        for value, (stream, partition) in zip(values, [first, first, second] * 10, strict=True)
+    ]
+    answers = list(api.PublishAsync(iter(requests), timeout=TIMEOUT))
+    assert [answer.ack.stream for answer in answers] == [request.stream for request in requests]
+    for stream, partition in first, second:
+        assert values_of(read(api, stream, 30, partition)) == values
 
 
 def test_direct_messages_are_checked_like_others(api, nats):

@@ -129,18 +129,18 @@ def test_publish_is_acked_only_by_the_named_stream(api, policy):
 
 
 @pytest.mark.slow
-async def test_timeout_mentions_an_ack_of_another_stream(tmp_path):
+async def test_ack_of_another_stream_does_not_count(tmp_path):
     with Server(tmp_path / "leader") as server:
-        await _mentions_an_ack_of_another_stream(server, create_uncommitted(server, tmp_path / "follower"))
+        await _ignores_an_ack_of_another_stream(server, create_uncommitted(server, tmp_path / "follower"))
 
 
-async def _mentions_an_ack_of_another_stream(server, silent):
+async def _ignores_an_ack_of_another_stream(server, silent):
     api = server.api()
     other = create(api, subject=silent)
     request = PublishRequest(stream=silent, ackPolicy=ALL).SerializeToString()
     async with lc.connect(server.address) as client:
         connection = await client._router.any_connection()
-        with pytest.raises(lc.DeadlineExceededError, match=f"only stream '{other}' has"):
+        with pytest.raises(lc.DeadlineExceededError, match="too few in-sync replicas"):
             # The server gives up long before the client does, but a busy one has the other ack by then.
             await connection.unary("Publish", request, TIMEOUT, margin=TIMEOUT - 4)
         assert (await client.publish_to_subject(silent, b"")).stream in (silent, other)

@@ -1,7 +1,7 @@
 """A model of NATS: one server, or a cluster of three with routes between them.
 
-It has wildcards, queue groups, headers, `echo`, the status "no responders" and `max_subscriptions`, but no
-logins, lame duck mode or limits for slow consumers. It reports that it has no leaf nodes.
+It has wildcards, queue groups, headers, `echo`, the status "no responders", `max_subscriptions` and
+traces, but no logins, lame duck mode or limits for slow consumers. It reports that it has no leaf nodes.
 
 Invariants:
 - A command that the model lacks fails the run, and is never ignored.
@@ -13,6 +13,7 @@ from __future__ import annotations
 import itertools
 import json
 import math
+import re
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -59,9 +60,20 @@ class Message(NamedTuple):
     reply: list[bytes]
     header_size: int
     body: bytes
+    hop: str = ""  # the routes that a probe has taken
+
+    @property
+    def trace_destination(self) -> bytes | None:
+        """Where to report a probe, which is delivered to nobody. None for other messages."""
+        headers = self.body[: self.header_size]
+        if b"\r\nNats-Trace-Only: true\r\n" not in headers:
+            return None
+        return re.search(rb"\r\nNats-Trace-Dest: (\S+)", headers)[1]
 
     def traced(self, hop: int) -> Message:
         """Return the message as it crosses a route, which adds a header if it is traced."""
+        if self.trace_destination:
+            return self._replace(hop=f"{self.hop}.{hop}".lstrip("."))
         if b"\r\ntraceparent:" not in self.body[: self.header_size]:
             return self
         header, end = b"Nats-Trace-Hop: %d\r\n" % hop, self.header_size - 2
@@ -226,6 +238,7 @@ class Nats:
         queue group. It goes to a local member of each group, or is forwarded again if the last one has left.
         """
         tokens = message.subject.split(b".")
+        is_probe, egresses = message.trace_destination is not None, []
         local: dict[object, list[tuple[NatsClient, bytes]]] = {}
         for client in self._clients:
             if client is not sender or client.options.get("echo", True):
@@ -243,14 +256,27 @@ class Nats:
             remote.pop(group, None)
             if isinstance(member, Route):
                 remote[group] = [member]
+            elif is_probe:
+                egresses.append({"kind": 0} | ({"queue": group.decode()} if isinstance(group, bytes) else {}))
             else:
                 client, sid = member
-                client.deliver(message.subject, sid, *message[1:])
+                client.deliver(message.subject, sid, message.reply, message.header_size, message.body)
         chosen = {queue: [world.delays.choice(each)] if queue else each for queue, each in remote.items()}
         for hop, route in enumerate(self.routes.values(), 1):
             if forwarded := {queue for queue, routes in chosen.items() if route in routes}:
                 route.send(partial(route.target._distribute, message.traced(hop), None, forwarded))
+                egresses.append({"kind": 1, "hop": message.traced(hop).hop})
+        if is_probe:
+            self._report(message, egresses)
         return bool(local or remote)
+
+    def _report(self, probe: Message, egresses: list[dict[str, Any]]) -> None:
+        report = {
+            "request": {"header": {"Nats-Trace-Hop": [probe.hop]} if probe.hop else {}},
+            "hops": sum("hop" in each for each in egresses),
+            "events": [{"type": "in"}, *({"type": "eg"} | each for each in egresses)],
+        }
+        self._distribute(Message(probe.trace_destination, [], 0, json.dumps(report).encode()), None, None)
 
 
 class NatsCluster:

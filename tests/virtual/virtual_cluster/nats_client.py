@@ -55,9 +55,9 @@ class NatsConnection:
 
 
 @asynccontextmanager
-async def nats_subscriber(cluster: Cluster, subject: str) -> AsyncIterator[NatsConnection]:
-    """Connect to the NATS server of a cluster, with one subscription."""
-    async with as_stream(await world.network.connect(PORTS[cluster.nats])) as stream:
+async def nats_subscriber(cluster: Cluster, subject: str, nats: str = "") -> AsyncIterator[NatsConnection]:
+    """Connect to a NATS server of a cluster, with one subscription."""
+    async with as_stream(await world.network.connect(PORTS[nats or cluster.nats])) as stream:
         connection = NatsConnection(stream)
         await connection.subscribe(subject)
         yield connection

@@ -23,7 +23,7 @@ import pytest
 from virtual_cluster.runs import CPU_LIMIT, PROGRAM, Result, Run, run_environment
 
 SEED = int(os.environ.get("LIFTBRIDGE_VIRTUAL_SEED", "1"))
-# A run only computes, so its duration depends on how many processes share the cores, and the runner limits its
+# A run only computes, so its duration depends on how many processes share the cores. The runner limits its
 # processor time instead. This timeout is for a run that blocks, and allows for a sixth of a core.
 TIMEOUT = 6 * CPU_LIMIT
 

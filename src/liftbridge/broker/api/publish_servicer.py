@@ -3,7 +3,7 @@
 All of them pass their requests to the publish pipeline (native/wire/publish.pxi), which validates, sends and
 answers them. This normally happens inline while the socket is read, without waking a task. If a request has
 to wait for something (a `PublishWaitReason`), the pipeline stops before it; the call's task then waits
-(`publish_waits.py`) and feeds the request again.
+(`publishing/waits.py`) and feeds the request again.
 
 Invariant: the task of a call and the reader of its socket never publish at the same time.
 
@@ -23,13 +23,6 @@ from weakref import WeakKeyDictionary
 import trio
 
 from liftbridge.broker.api.ack_inboxes import AckInboxValidator
-from liftbridge.broker.api.publish_waits import (
-    CallWakeups,
-    ObstacleWaiter,
-    TaskCall,
-    wait_finished,
-    wait_until,
-)
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
@@ -37,6 +30,13 @@ from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.service import PublishService
 from liftbridge.broker.publishing.supervisor import LaneSupervisor, failure_of
+from liftbridge.broker.publishing.waits import (
+    CallWakeups,
+    ObstacleWaiter,
+    TaskCall,
+    wait_finished,
+    wait_until,
+)
 from liftbridge.broker.quotas.publishing import PublishThrottle
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
@@ -298,8 +298,7 @@ class PublishServicer(api_grpc.APIServicer):
             self._retentions.check(input_message.headers, self._publisher.paths.recorders(subject))
         if (quotas := self._quotas.publishing) is not None:
             await quotas.wait(request.context, input_message.ByteSize(), self._quotas.recorders(subject))
-        for part in self._publisher.paths.unordered_parts(subject):
-            await wait_finished(part)
+        await wait_finished(self._publisher.paths.unordered_parts(subject))
         message = api_pb2.PublishRequest(
             key=input_message.key,
             value=input_message.value,
@@ -532,6 +531,4 @@ def _end_cause(call: TaskCall) -> str:
 
 def _missing_ack_reason(call: PublishCall[Any], supervisor: LaneSupervisor) -> str:
     """Explain why a unary call has received no ack, or return "" if the cause is unknown."""
-    if other := call.responses.other:
-        return f"the stream has not answered; only stream {shown(other)} has, which records the same subject"
     return next(map(supervisor.explain_timeout, call.responses.busy_lanes()), "")

@@ -47,9 +47,9 @@ from liftbridge.broker.internal_streams.creation import InternalPartitionAccesso
 from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister
 from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
-from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.publishing.own_messages import OwnMessagePublisher
 from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, by_cause
 from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.quotas.service import QuotaService
@@ -105,10 +105,8 @@ class ApiService(BaseServerService):
         cluster_service = self._cluster_service
         partitions = self._partitions
         await cluster_service.join(partitions.local, self._services[StorageService])
-        publisher = InternalStreamPublisher(partitions.publisher, config.clustering.namespace)
         try:
             await partitions.publisher.start()
-            await publisher.start()
         except NatsPermissionError as error:
             raise ServerStartError(f"acks cannot reach this server: {error}") from error
         await cluster_service.cluster.wait_active()
@@ -120,7 +118,7 @@ class ApiService(BaseServerService):
             config, cluster_service.controller, partitions.streams, partitions.readiness
         )
         await self.tasks.start(self._groups.run)
-        self._add_services(publisher)
+        self._add_services()
         self.tasks.start_soon(retrying, "key_fences", self._stream_admin.keying.lift_abandoned_fences)
         self.tasks.start_soon(retrying, "monitoring", self._connections.warn_if_open)
         self.tasks.start_soon(
@@ -133,7 +131,7 @@ class ApiService(BaseServerService):
         assert self._forwarder is not None, "certificates are reloaded after the start"
         self._forwarder.upstreams.use_tls(ssl_context)
 
-    def _add_services(self, publisher: InternalStreamPublisher) -> None:
+    def _add_services(self) -> None:
         """Create the components that depend on the internal streams, and register the gRPC servicers."""
         config = self._services.config
         partitions = self._partitions
@@ -144,6 +142,7 @@ class ApiService(BaseServerService):
         data = self._services.data
         requests = self._cluster_service.cluster.requests
         internal = InternalPartitionAccessor(state, streams, partitions.pausing.ready)
+        publisher = OwnMessagePublisher(self._services)
         cursors = CursorStore(controller, internal, publisher, config.cursors.index_max_bytes, data.path)
         self.tasks.start_soon(retrying, "cursors", cursors.warm)
         listing = ClusterCursorLister(state, cursors, requests)

@@ -38,19 +38,17 @@ from liftbridge.broker.internal_streams.creation import (
     InternalPartitionAccessor,
     NotPartitionLeaderError,
 )
-from liftbridge.broker.internal_streams.publisher import (
-    InternalStreamPublisher,
-    MessageNotStoredError,
-    MessageTooLargeError,
-)
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.broker.publishing.own_messages import MessageNotStoredError, OwnMessagePublisher
 from liftbridge.core.metadata.activity import ActivityPosition, abridged, unpublished_events
 from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.durable_files import replace_file
 
@@ -77,7 +75,7 @@ class ActivityPublisher:
         data_dir: Path,
         controller: MetadataController,
         partitions: InternalPartitionAccessor,
-        publisher: InternalStreamPublisher,
+        publisher: OwnMessagePublisher,
     ) -> None:
         self._timeout = config.stream_publish_timeout / 1e9
         self._policy = _POLICIES[config.stream_publish_ack_policy]
@@ -184,20 +182,18 @@ class ActivityPublisher:
                     await self._publish_once(event, key)
                     return True
                 reason = "no ack arrived"
-            except MessageTooLargeError as error:
-                short = abridged(event)
-                if short == event:
-                    _logger.error("the event of operation %d is left out: %s", index, error)  # noqa: TRY400
-                    return True
-                _logger.warning(
-                    "the event of operation %d is too large, and is published without its lists: %s",
-                    index,
-                    error,
-                )
-                event = short
-                continue
-            except (MessageNotStoredError, NotPartitionLeaderError, LookupError) as error:
+            except (MetadataError, NotPartitionLeaderError, LookupError) as error:
                 reason = str(error)
+            except MessageNotStoredError as error:
+                reason = str(error)
+                if error.reason == Reason.MESSAGE_TOO_LARGE:
+                    if (short := abridged(event)) == event:
+                        _logger.error("the event of operation %d is left out: %s", index, error)  # noqa: TRY400
+                        return True
+                    text = "the event of operation %d is too large, and is published without its lists: %s"
+                    _logger.warning(text, index, error)
+                    event = short
+                    continue
             if not self._leads:
                 return False
             delay = backoff.next_delay()
@@ -206,9 +202,11 @@ class ActivityPublisher:
             await trio.sleep(delay)
 
     async def _publish_once(self, event: api_pb2.ActivityStreamEvent, key: bytes) -> None:
-        partition = await self._partitions.led_partition(ACTIVITY_STREAM, 0)
+        await self._partitions.led_partition(ACTIVITY_STREAM, 0)
         value = event.SerializeToString()
-        await self._publisher.publish(partition.stream, 0, key=key, value=value, policy=self._policy)
+        await self._publisher.publish(
+            api_pb2.PublishRequest(stream=ACTIVITY_STREAM, key=key, value=value, ackPolicy=self._policy)
+        )
 
     # -- the position ----------------------------------------------------------------------------------
 

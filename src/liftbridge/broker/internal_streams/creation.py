@@ -29,9 +29,7 @@ from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
-from liftbridge.net.rpc import rpc_error
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.protocol.reasons import Reason
 
 # At startup the server reads all of `__cursors`. The active segment is never compacted, so small segments
 # keep the log short and the startup fast.
@@ -153,19 +151,6 @@ class InternalPartitionAccessor:
     def find(self, name: str, partition_id: int) -> PartitionReplica | None:
         """Return the replica of a partition on this server, or None."""
         return self._streams.partition(name, partition_id)
-
-    async def receiving(self, partition_id: int) -> None:
-        """Wait until the leader of a `__cursors` partition, on any server, is ready to receive messages.
-
-        Raises RpcFailedError.
-        """
-        try:
-            await self._ready(CURSORS_STREAM, partition_id)
-        except MetadataError as error:
-            text = (
-                f"partition {partition_id} of stream {CURSORS_STREAM} does not receive messages: {error.text}"
-            )
-            raise rpc_error(Reason.UNAVAILABLE, text) from error
 
     async def led_partition(self, name: str, partition_id: int) -> PartitionReplica:
         """Wait until a locally led partition receives messages from NATS, resuming it if it is paused.

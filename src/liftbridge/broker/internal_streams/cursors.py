@@ -44,15 +44,11 @@ from liftbridge.broker.internal_streams.cursor_positions import (
     new_position,
 )
 from liftbridge.broker.internal_streams.group_instances import GroupInstanceIndex
-from liftbridge.broker.internal_streams.publisher import (
-    InternalStreamPublisher,
-    MessageNotStoredError,
-    OutcomeUnknownError,
-)
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.reading.availability import unavailable_error, wait_established
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.broker.publishing.own_messages import MessageNotStoredError, OwnMessagePublisher
 from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
@@ -61,6 +57,7 @@ from liftbridge.net.rpc import Metadata, RpcFailedError, Status, rpc_error
 from liftbridge.net.rpc.errors import ErrorStatus
 from liftbridge.proto import api_pb2
 from liftbridge.proto.positions_pb2 import BatchedCursor, CursorBatch
+from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GROUP_CURSORS, STREAM_CREATED_HEADER
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import report_failure
@@ -72,8 +69,6 @@ DEFAULT_TIMEOUT = 5.0
 REFRESH_TIMEOUT = 2.0
 # How many calls for single positions run concurrently, so that they share disk syncs.
 POSITIONS_AT_ONCE = 64
-# How long to wait for an ack before resending a position.
-ACK_TIMEOUT = 1.0
 # How often a leader that stores nothing, as during a leadership transfer, is checked.
 STORING_POLL_INTERVAL = 0.05
 # A write is divided into log batches of this size, because replication sends whole batches.
@@ -106,7 +101,7 @@ class CursorStore:
         self,
         controller: MetadataController,
         partitions: InternalPartitionAccessor,
-        publisher: InternalStreamPublisher,
+        publisher: OwnMessagePublisher,
         max_bytes: int,
         directory: Path,
     ) -> None:
@@ -211,7 +206,7 @@ class CursorStore:
         """Return the latest position, or -1. `deadline` and the errors are those of `set`."""
         key = cursor_key(stream, partition, cursor_id)
         async with _bounded(deadline, "read"):
-            _, number = self._find(key)
+            number = self._partition_of(key)
             position = (await self.fetch_all(number, {key: BatchedCursor(stream=stream)}))[key]
         if not isinstance(position, CursorPosition):
             raise RpcFailedError(position)
@@ -236,27 +231,27 @@ class CursorStore:
         return await self.read(number, look_up)
 
     async def put(self, stream: str, partition: int, cursor_id: str, offset: int) -> None:
-        """Store a position, whichever server leads its partition of `__cursors`.
+        """Store a position, whichever server leads its partition of `__cursors`. Raises RpcFailedError.
 
-        The position goes through NATS, unordered, so nothing else may set the same cursor concurrently.
+        Nothing else may set the same cursor concurrently, because their order would be unknown.
         """
         key = cursor_key(stream, partition, cursor_id)
+        number = self._partition_of(key)
+        value = encode(stream, partition, cursor_id, new_position(self._state, stream, offset))
+        request = api_pb2.PublishRequest(
+            stream=CURSORS_STREAM, partition=number, key=key, value=value, ackPolicy=api_pb2.ALL
+        )
         async with _bounded(False, "stored"):
-            cursors, number = self._find(key)
-            value = encode(stream, partition, cursor_id, new_position(self._state, stream, offset))
             while True:
-                await self._partitions.receiving(number)
-                with trio.move_on_after(ACK_TIMEOUT):
-                    try:
-                        await self._publisher.publish(cursors, number, key=key, value=value)
-                    except OutcomeUnknownError:
-                        continue
-                    except MessageNotStoredError as error:
-                        if self._state.partition(CURSORS_STREAM, number).paused:
-                            continue  # it was paused meanwhile, and `receiving` resumes it
-                        await self._partitions.receiving(number)  # its error says more, if there is one
+                try:
+                    return await self._publisher.publish(request)
+                except MetadataError as error:
+                    text = f"partition {number} of stream {CURSORS_STREAM} does not receive messages"
+                    raise rpc_error(Reason.UNAVAILABLE, f"{text}: {error.text}") from error
+                except MessageNotStoredError as error:
+                    if error.reason not in (Reason.OUTCOME_UNKNOWN, Reason.PUBLISH_AGAIN):
                         raise _not_stored(error) from error
-                    return
+                await trio.sleep(STORING_POLL_INTERVAL)
 
     async def put_all(self, cursor_id: str, positions: Mapping[tuple[str, int], int]) -> None:
         """Store a cursor's position for each given partition. Tries all, then raises the first error."""
@@ -381,16 +376,13 @@ class CursorStore:
     def by_partition(self, batch: CursorBatch) -> dict[int, dict[bytes, BatchedCursor]]:
         """Divide cursors among the partitions of `__cursors`. Raises RpcFailedError."""
         cursors = {cursor_key(each.stream, each.partition, batch.cursor_id): each for each in batch.cursors}
-        count = len(self._stream().partitions)
         divided: dict[int, dict[bytes, BatchedCursor]] = {}
         for key, cursor in cursors.items():
-            divided.setdefault(zlib.crc32(key) % count, {})[key] = cursor
+            divided.setdefault(self._partition_of(key), {})[key] = cursor
         return divided
 
-    def _find(self, key: bytes) -> tuple[StreamRecord, int]:
-        """Return the stream `__cursors` and the partition that stores a key."""
-        cursors = self._stream()
-        return cursors, zlib.crc32(key) % len(cursors.partitions)
+    def _partition_of(self, key: bytes) -> int:
+        return zlib.crc32(key) % len(self._stream().partitions)
 
     def _stream(self) -> StreamRecord:
         cursors = self._state.streams.get(CURSORS_STREAM)

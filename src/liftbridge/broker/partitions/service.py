@@ -188,6 +188,7 @@ class PartitionService(BaseServerService):
     async def start(self) -> None:
         """Open the partitions."""
         self.tasks.start_soon(retrying, "nats_copies", self.publisher.copies.run)
+        self.tasks.start_soon(retrying, "nats_copies", self.publisher.interest.run)
         with self._sync_progress.counting():  # a flush waits while these sync the same log
             await self.tasks.start(self.cleaner.run)
             self.tasks.start_soon(retrying, "erasure", self.eraser.run)
@@ -325,8 +326,11 @@ class PartitionService(BaseServerService):
     def _add_copies(self, metrics: MetricFamilies) -> None:
         """Add the metrics for publishes that bypass NATS and are republished to it afterwards."""
         copies = self.publisher.copies
+        saved = self.publisher.interest.saved
         text = "Messages that this server stored directly, without a round trip through NATS."
-        metrics.counter("messages_direct_total", text, copies.total)
+        metrics.counter("messages_direct_total", text, copies.total + saved)
+        text = "NATS copies of direct messages that were not sent, because nobody would have received them."
+        metrics.counter("copies_saved_total", text, saved)
         metrics.gauge("copies_unconfirmed", "NATS copies of direct messages not yet confirmed.", copies.count)
         text = "NATS copies of direct messages that were resent after a lost connection."
         metrics.counter("copies_repeated_total", text, copies.repeated)

@@ -1,10 +1,7 @@
 """Tells the lanes (`native/wire/lanes.pxi`) where their leaders are, and when to retry or give up.
 
-A lane sends its messages through NATS, instead of directly to the leader's server, only in these cases:
-
-- in a load-balance group, where NATS chooses the stream;
-- if another stream has the same subject, so that both store their messages in the same order;
-- while the cluster has a server before 0.7.0.
+Messages go through NATS instead (`through_nats.pxi`) in a load-balance group, where NATS chooses the stream,
+and while the cluster has a server before 0.7.0.
 
 Invariant: every part is answered or fails within `FailureDetectionTimeouts.publish_response`, unless its
 unary call has a later deadline.
@@ -33,13 +30,14 @@ from liftbridge.broker.requests import NOTHING, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import (
     COMPRESSED_FRAMES_LEVEL,
+    FORWARDED_INBOXES_LEVEL,
     IMPAIRMENTS_LEVEL,
     LANES_LEVEL,
     MARKS_LEVEL,
     supported_level,
 )
 from liftbridge.core.metadata.model import StreamRecord
-from liftbridge.native._wire import TARGET_DELAY, FrameWriter, PartReceiver, PublishLane
+from liftbridge.native._wire import TARGET_DELAY, FrameWriter, LaneSupervision, PartReceiver, PublishLane
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
@@ -62,7 +60,7 @@ def failure_of(error: MetadataError) -> tuple[Reason, str]:
     return (Reason.INTERNAL if error.reason is error.code else error.reason), error.text
 
 
-class LaneSupervisor:
+class LaneSupervisor(LaneSupervision):
     """The supervisor of one server's lanes. Its owner runs the task `run`."""
 
     def __init__(self, services: ServiceRegistry, tasks: trio.Nursery) -> None:
@@ -86,14 +84,11 @@ class LaneSupervisor:
         self._reported_drops = 0
         self._is_enabled = False
         lanes = self._lanes = self._publisher.router.lanes
-        own_results = FrameWriter(lanes.receive_results)
-        self._receiver = PartReceiver(
-            self._publisher.routes, own_results, self._explain_missing_leader, self._postpone, self._space
-        )
+        lanes.supervisor = self
+        self._receiver = PartReceiver(self._publisher.routes, lanes, self._space)
         self._transport = PartTransport(
             lanes, self._receiver, cluster.peers, cluster.requests, tasks, self._on_change
         )
-        lanes.supervisor = self
         cluster.requests.serve(FLUSH_INGEST, self._flush_ingest)
         controller.subscribe(lambda *_: self._on_change(), self._on_change)
         self._on_change()
@@ -106,6 +101,7 @@ class LaneSupervisor:
         brokers = state.brokers
         self._is_enabled = state.in_effect(MARKS_LEVEL) and supported_level(brokers.values()) >= LANES_LEVEL
         self._publisher.routes.has_stream_numbers = state.in_effect(LANES_LEVEL)
+        self._lanes.carries_inboxes = state.in_effect(FORWARDED_INBOXES_LEVEL)
         self._publisher.routes.may_be_stale = len(brokers) > 1
         self._transport.close_links(
             lambda server: self._is_enabled and server in brokers and brokers[server].alive
@@ -124,7 +120,8 @@ class LaneSupervisor:
             partition = stream.partitions[lane.partition]
             # A server that is shutting down still leads the partitions that no other server can take over.
             leader = partition.leader or (self._own if lane.partition in lane.route.intakes else "")
-            lane.via_nats = not self._is_enabled or self._publisher.paths.needs_nats(stream, lane.partition)
+            lane.via_nats = not self._is_enabled or bool(stream.group)
+            lane.twins = self._publisher.paths.twins(stream, lane.partition)
             lane.is_numbered = partition.replicas != (self._own,)
         writer = self._receiver if leader == self._own else self._link_writer(leader, stream)
         if leader != lane.leader:
@@ -159,7 +156,7 @@ class LaneSupervisor:
             cause = f"is led by {partition.leader}, which has sent no ack in time"
         return f"partition {partition.id} {cause} (see `liftbridge cluster status`)"
 
-    def _explain_missing_leader(self, stream_id: bytes, partition: int) -> tuple[bool, str]:
+    def explain_missing_leader(self, stream_id: bytes, partition: int) -> tuple[bool, str]:
         """For a part whose partition has no working leader here, return whether it fails for good, and why.
 
         Otherwise the part is only declined, and its sender retries.
@@ -171,7 +168,7 @@ class LaneSupervisor:
             return len(replica.metadata.isr) < 2, str(replica.offline_role.problem)
         return False, replica.refusal_reason or f"the leader of partition {partition} is not ready"
 
-    def _postpone(self, stream_id: bytes, partition: int) -> str:
+    def postpone(self, stream_id: bytes, partition: int) -> str:
         """For a part that this leader would refuse, return why its sender should retry instead, or "".
 
         The sender refuses it if it knows the partition as readonly too, because this server may be stale.
@@ -285,7 +282,7 @@ class LaneSupervisor:
     # -- messages that are still in NATS
 
     def flush_nats(self, lane: PublishLane) -> None:
-        """Let a lane continue once its leader has what this server has sent through NATS."""
+        """Let a lane continue once its leader has received the earlier messages that are in NATS."""
         self._tasks.start_soon(run_contained, "publish", partial(self._flush_nats, lane))
 
     async def _flush_nats(self, lane: PublishLane) -> None:

@@ -109,6 +109,8 @@ IMPAIRMENTS_LEVEL = 9
 SHIFT_LEVEL = 9
 # Servers of this level accept compressed frames of forwarded messages.
 COMPRESSED_FRAMES_LEVEL = 9
+# Leaders of this level send the ack of a forwarded message to the inbox that its client has chosen.
+FORWARDED_INBOXES_LEVEL = 9
 
 # The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0", 9: "0.8.0"}

@@ -35,7 +35,8 @@ cdef class AckEncoder:
         cdef AckEntry entry
         if message.outcome != NULL:
             message.outcome.refusal = refusal[0]
-            return 0
+            if not message.outcome.has_own_inbox:
+                return 0
         entry.offset = 0
         if message.envelope.inbox_length and self.encode(&self.refused, 0, &entry, message, now, refusal, False) < 0:
             return out_of_memory()

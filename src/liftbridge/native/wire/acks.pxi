@@ -117,7 +117,7 @@ cdef class AckRouter(SubscriptionSink):
         cdef Part part
         cdef list found = []
         for part in self.lanes.parts:
-            if part.via_nats and subject in (None, part.lane.subject):
+            if part.state == IN_NATS and (subject is None or subject == part.lane.subject):
                 entry = part.first_entry()
                 for _ in range(part.header.count):
                     if entry.size > above and (<CallResponses> part.owner).unacked.find(entry.message) != NULL:
@@ -181,7 +181,9 @@ cdef int add_ack(PublishCall call, const DecodedAck* ack, uint64_t stream, uint6
     cdef StreamRoute route
     cdef Part part
     # Other streams also ack the copy of a message that is in a lane.
-    if stream >= <uint64_t> len(responses.numbered_streams) or (message != NULL and not (<Part> message.part).via_nats):
+    if message != NULL and (<Part> message.part).state != IN_NATS:
+        return 0
+    if stream >= <uint64_t> len(responses.numbered_streams):
         return 0
     route = (<CallStream> responses.numbered_streams[stream]).route
     if not is_from_destination(call, route, ack):
@@ -204,15 +206,10 @@ cdef int add_ack(PublishCall call, const DecodedAck* ack, uint64_t stream, uint6
 
 cdef bint is_from_destination(PublishCall call, StreamRoute route, const DecodedAck* ack) except -1:
     cdef StreamRoute other
-    cdef bytes name
     if not route.name or bytes_equal(ack.stream.data, ack.stream.length, <const char*> route.name, len(route.name)):
         return True
-    name = ack.stream.data[:min(ack.stream.length, <size_t> MAX_INBOX)]
-    other = call.table.routes.get(name)
-    if route.group and other is not None and other.group == route.group:
-        return True
-    call.responses.other = call.responses.other or name
-    return False
+    other = call.table.routes.get(ack.stream.data[:min(ack.stream.length, <size_t> MAX_INBOX)])
+    return other is not None and route.group != "" and other.group == route.group
 
 
 cdef int give_up_before(CallResponses responses, uint64_t number) except -1:

@@ -43,8 +43,6 @@ cdef bytes check_stream_number(const DecodedRequest* request, StreamRoute route,
 
 cdef bytes check_request(DecodedRequest* request, bint is_append, StreamRoute route, RouteTable table):
     cdef bytes text = None
-    if route.internal:
-        return encode_error(ERROR_PERMISSION_DENIED, b"PERMISSION_DENIED", b"only servers publish to this stream")
     if is_append and not route.keyed:
         text = b"the stream is not keyed; `liftbridge stream edit NAME --keyed` changes that"
         return encode_error(ERROR_BAD_REQUEST, b"NOT_KEYED", text)

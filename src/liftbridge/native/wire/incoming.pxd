@@ -1,6 +1,7 @@
 # What a sink has done with a message of a part.
 cdef struct DirectOutcome:
     bint allows_gaps  # set by the caller: whether its lane keeps the order, so that its numbers only have to increase
+    bint has_own_inbox  # set by the caller: whether its client has chosen an inbox, which gets an ack too
     bint is_queued  # whether the answer has to wait for the batch
     bint needs_commit
     bint is_duplicate

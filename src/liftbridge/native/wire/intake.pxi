@@ -1,4 +1,4 @@
-# The leader's end of the lanes: it stores their parts, and sends NATS a copy of each message.
+# The leader's end of the lanes: it stores their parts, and has them copied for NATS (copier.pxi).
 #
 # A part names its predecessor, and is declined unless that was the last one accepted from its lane. A partition
 # therefore stores a prefix of what a lane sends, whatever is lost or reordered on the way.
@@ -6,12 +6,8 @@
 # A part is usually stored before NATS has its copies. It waits for their confirmation instead if another stream
 # records the subject, if NATS lags behind, or if NATS has not just accepted a copy of this subject and size.
 #
-# Uses: bytes, envelope, reasons, request, read_cycle, direct, incoming, parts, pending_parts, partition, batches,
-# routes, outgoing
-
-cdef enum:
-    SIZE_TOLERANCE = 64  # ack inboxes and sequence numbers grow longer over time
-    ACCEPTANCE_VALID_NS = 1000000000  # NATS does not announce changes of its permissions or limits
+# Uses: bytes, envelope, reasons, request, read_cycle, direct, incoming, parts, pending_parts, partition, routes,
+# outgoing, copier, lanes
 
 cdef bytes PREDECESSOR_MISSING = temporary_error("the leader has not stored earlier messages to the partition")
 cdef bytes NOT_ADMITTING = temporary_error("the leader has stopped accepting messages")
@@ -24,22 +20,19 @@ cdef bytes MALFORMED_ENTRY = encode_error(ERROR_BAD_REQUEST, b"BAD_REQUEST", b"t
 cdef class PartReceiver(FrameWriter):
     """Passes parts to the partitions that this server leads.
 
-    It is also the `FrameWriter` of this server's own lanes, whose results go to `own_results`.
-
-    `explain` is called with the UUID and the partition for a part that no leader takes. It returns whether the sender
-    should give up, and the cause. `postpone` is called likewise for a part that a leader would refuse, because it is
-    readonly or `space` has a problem. It returns why the sender should retry instead, or "".
+    It is also the `FrameWriter` of this server's own `lanes`, whose supervisor must be set.
+    `space` has the attribute `problem`, which is None unless the disk is full.
     """
 
     cdef RouteTable table
     cdef FrameWriter own_results
-    cdef object explain, postpone, space
+    cdef LaneSupervision supervisor
+    cdef object space
 
-    def __init__(self, RouteTable table not None, FrameWriter own_results not None, explain, postpone=None, space=None):
+    def __init__(self, RouteTable table not None, LaneTable lanes not None, space=None):
         self.table = table
-        self.own_results = own_results
-        self.explain = explain
-        self.postpone = postpone
+        self.own_results = FrameWriter(lanes.receive_results)
+        self.supervisor = lanes.supervisor
         self.space = space
 
     def receive(self, bytes frame not None, FrameWriter results not None) -> int:
@@ -53,23 +46,23 @@ cdef class PartReceiver(FrameWriter):
             p = check_part(p, end)
             if not is_utf8(<const uint8_t*> (header + 1), header.inbox_length) or header.policy > POLICY_NONE:
                 raise ValueError("a forwarded part has an invalid inbox or ack policy")
-            self.dispatch(header, <const uint8_t*> (header + 1), results)
+            self.dispatch(header, <const uint8_t*> (header + 1), None, results)
             count += 1
         return count
 
-    cdef int add_part(self, const PartHeader* header, const uint8_t* body) except -1:
-        return self.dispatch(header, body, self.own_results)
+    cdef int add_part(self, const PartHeader* header, const uint8_t* body, owner) except -1:
+        return self.dispatch(header, body, owner, self.own_results)
 
-    cdef int dispatch(self, const PartHeader* header, const uint8_t* body, FrameWriter results) except -1:
+    cdef int dispatch(self, const PartHeader* header, const uint8_t* body, owner, FrameWriter results) except -1:
         cdef bytes stream_id = (<const uint8_t*> header.stream_id)[:16]
         cdef StreamRoute route = self.table.routes_by_id.get(stream_id)
         cdef PartitionIntake intake = None if route is None else route.intakes.get(header.partition)
         if intake is not None and intake.sink.owner.admits():
-            if self.postpone is not None and (intake.sink.readonly or self.space.problem is not None):
-                if cause := self.postpone(stream_id, header.partition):
+            if intake.sink.readonly or (self.space is not None and self.space.problem is not None):
+                if cause := self.supervisor.postpone(stream_id, header.partition):
                     return results.add_failure(header.ticket, PART_DECLINED, temporary_error(cause))
-            return intake.accept(route, header, body, results, results is self.own_results)
-        is_final, cause = self.explain(stream_id, header.partition)
+            return intake.accept(route, header, body, owner, results)
+        is_final, cause = self.supervisor.explain_missing_leader(stream_id, header.partition)
         if not is_final:
             return results.add_failure(header.ticket, PART_DECLINED, temporary_error(cause))
         code, reason, text = error_of_ack(ACK_UNKNOWN, b"UNKNOWN", cause.encode())
@@ -80,55 +73,50 @@ cdef class PartReceiver(FrameWriter):
 cdef class PartitionIntake:
     """Stores the parts of one partition during one leadership.
 
-    Arguments:
-        producer: a random nonzero id for the marks of the copies.
-        is_shared: returns whether another stream records the partition's subject.
+    `is_shared` returns whether another stream records the partition's subject.
     """
 
     cdef RouteTable table
     cdef NatsRepublishBuffer copies
+    cdef readonly PartitionCopier copier
     cdef readonly PartitionSink sink
     cdef PendingParts pending
-    cdef CopyMark mark
     cdef object is_shared
-    cdef uint64_t table_version  # for which the next three are valid
-    cdef StreamRoute route
-    cdef bytes subject
+    cdef uint64_t table_version  # for which the route of `copier` and the next attribute are valid
     cdef bint has_other_recorders
-    # What NATS is known to accept:
-    cdef uint64_t accepted_generation
-    cdef size_t accepted_size
-    cdef int64_t copied_at
 
-    def __init__(self, RouteTable table not None, PartitionSink sink not None, uint64_t producer, is_shared, confirm):
+    def __init__(
+        self, RouteTable table not None, PartitionSink sink not None, PartitionCopier copier not None, is_shared,
+        confirm,
+    ):
         self.table = table
         self.copies = sink.copies = table.copies
+        self.copier = copier
         self.sink = sink
         self.pending = sink.parts
         self.pending.confirm = confirm
         self.is_shared = is_shared
-        memcpy(self.mark.start, sink.mark, MARKED_START)
-        self.mark.producer = producer
 
     def close(self) -> None:
         """Return all parts to their senders, because the leadership has ended."""
+        self.copier.send_held()
         self.pending.interrupt(NOT_ADMITTING)
 
     def refuse_subject(self, str cause) -> None:
         """Refuse the parts that wait for NATS, because it does not permit their subject."""
-        self.accepted_generation = 0
+        self.copier.accepted_generation = 0
         self.pending.break_chains(PART_REFUSED, encode_error(ERROR_INTERNAL, b"INTERNAL", cause.encode()))
 
     cdef int accept(
-        self, StreamRoute route, const PartHeader* header, const uint8_t* body, FrameWriter results, bint is_local,
+        self, StreamRoute route, const PartHeader* header, const uint8_t* body, owner, FrameWriter results,
     ) except -1:
+        """`owner` is the `Part` that has `body`, or None if it comes from another server."""
         cdef ReceivedPart part = receive_part(header, results)
         cdef int64_t now = time.time_ns()
         cdef bint must_wait = len(self.pending.awaiting_nats) > 0
         if self.table_version != self.table.version:
             self.table_version = self.table.version
-            self.route = route
-            self.subject = route.subject_of(header.partition)
+            self.copier.use_route(route)
             self.has_other_recorders = self.is_shared()
         if header.previous and self.pending.last_tickets.get(header.sender) != header.previous:
             return part.fail(PART_DECLINED, PREDECESSOR_MISSING)
@@ -137,14 +125,12 @@ cdef class PartitionIntake:
         if route.is_copied:
             if self.copies.is_overdue() and self.copies.is_full():
                 return part.fail(PART_DECLINED, NATS_STALLED)
-            if not -ACCEPTANCE_VALID_NS <= now - self.copied_at <= ACCEPTANCE_VALID_NS:
-                self.accepted_generation = 0
-            self.copied_at = now
+            self.copier.count(header, now)
             must_wait |= not self.may_store_first(header, body)
-            self.copy(part, body)
+            self.copier.add(part, body, owner, not must_wait)
         self.pending.last_tickets[header.sender] = header.ticket
         if not must_wait:
-            return self.store(part, body, now, is_local and is_unary(<PublishCallKind> header.kind))
+            return self.store(part, body, now, owner is not None and is_unary(<PublishCallKind> header.kind))
         part.body = body[:header.length]
         part.copies_end = self.copies.total
         self.pending.awaiting_nats.append(part)
@@ -153,9 +139,10 @@ cdef class PartitionIntake:
     cdef bint is_misplaced(self, const PartHeader* header, const uint8_t* body) except -1:
         """Return whether a part has new messages whose keys were placed before partitions were added."""
         cdef const PartEntry* entry = <const PartEntry*> (body + header.inbox_length)
+        cdef StreamRoute route = self.copier.route
         if header.numbering != NUMBERED_PER_STREAM:
             return False
-        if header.key_partitions >= self.table.routes_by_id.get(self.route.stream_id, self.route).partitions:
+        if header.key_partitions >= self.table.routes_by_id.get(route.stream_id, route).partitions:
             return False
         end = self.sink.deduplication.next_number(header.producer)
         for _ in range(header.count):
@@ -164,32 +151,8 @@ cdef class PartitionIntake:
             entry = next_entry(entry)
         return False
 
-    # -- copies for NATS
-
-    cdef bint may_store_first(self, const PartHeader* header, const uint8_t* body) noexcept:
-        return (
-            not (self.has_other_recorders or self.copies.is_overdue() or self.copies.is_full())
-            and self.accepted_generation == self.copies.generation
-            and largest_envelope(header, body) <= self.accepted_size + SIZE_TOLERANCE
-        )
-
-    cdef int copy(self, ReceivedPart part, const uint8_t* body) except -1:
-        cdef const PartEntry* entry = <const PartEntry*> (body + part.header.inbox_length)
-        cdef size_t size, limit = self.copies.upstream.max_message
-        cdef DecodedRequest request
-        cdef EnvelopeLayout layout
-        cdef uint32_t index
-        for index in range(part.header.count):
-            if entry.size and self.decode(&part.header, body, entry, &request, &layout):
-                size = measure_copy(&request, self.route, &layout, limit)
-                if size > limit:
-                    part.refuse(index, too_large_for_nats(size, limit))
-                else:
-                    self.mark.unconfirmed = self.copies.repeatable(self.copied_at)
-                    self.copies.added(put_copies(&self.copies.data, &request, self.route, &layout, &self.mark))
-                    self.mark.number += 1
-            entry = next_entry(entry)
-        return self.copies.send_soon()
+    cdef inline bint may_store_first(self, const PartHeader* header, const uint8_t* body) except -1:
+        return not self.has_other_recorders and self.copier.is_accepted(header, body)
 
     def on_confirmation(self) -> None:
         """Store the parts that no longer have to wait for NATS."""
@@ -197,7 +160,7 @@ cdef class PartitionIntake:
         while self.pending.awaiting_nats:
             part = self.pending.awaiting_nats[0]
             if part.copies_end <= self.copies.total - self.copies.count:
-                self.record_accepted(part)
+                self.copier.record_accepted(part)
             elif not self.may_store_first(&part.header, part.body):
                 self.copies.notify_confirmation(self)
                 return
@@ -207,46 +170,6 @@ cdef class PartitionIntake:
             del self.pending.awaiting_nats[0]
             self.store(part, part.body, time.time_ns(), False)
             part.body = None
-
-    cdef int record_accepted(self, ReceivedPart part) except -1:
-        """Record that NATS has a part's copies, and refuse those for which it has lowered its limit meanwhile."""
-        cdef const PartEntry* entry = <const PartEntry*> (<const uint8_t*> part.body + part.header.inbox_length)
-        cdef size_t limit = self.copies.upstream.max_message
-        cdef uint32_t index
-        if self.accepted_generation != self.copies.generation:
-            self.accepted_size = 0
-        for index in range(part.header.count):
-            if self.route.is_copied and entry.size and not part.outcomes[index].error:
-                if entry.size > limit:
-                    part.refuse(index, too_large_for_nats(entry.size, limit))
-                    self.copies.dropped -= min(self.copies.dropped, 1)  # subscribers miss no stored message
-                else:
-                    self.accepted_generation = self.copies.generation
-                    self.accepted_size = max(self.accepted_size, entry.size)
-            entry = next_entry(entry)
-        return 0
-
-    # -- storing
-
-    cdef inline bint decode(
-        self, const PartHeader* header, const uint8_t* body, const PartEntry* entry, DecodedRequest* request,
-        EnvelopeLayout* layout,
-    ) except -1:
-        """Restore a request as it was admitted. Returns False if it is invalid."""
-        cdef PublishCallKind kind = <PublishCallKind> header.kind
-        cdef uint32_t age = entry.age + min(header.age, ~entry.age)  # at most the largest value
-        cdef int status = decode_alone(kind, <const uint8_t*> (entry + 1), entry.length, request)
-        request.stream = self.route.name
-        request.stream_length = len(self.route.name)
-        request.partition = header.partition
-        request.policy = header.policy
-        request.numbered = ProducerNumber(header.producer, entry.number, entry.unacked, age)
-        if header.numbering == NUMBERED_BY_SERVER:
-            request.numbered.unacked = min(entry.number - header.oldest_number, <uint64_t> MAX_UNACKED)
-        layout[0] = EnvelopeLayout(
-            self.subject, len(self.subject), body, header.inbox_length, entry.message, entry.size, 0,
-        )
-        return status >= 0
 
     cdef int store(self, ReceivedPart part, const uint8_t* body, int64_t now, bint is_urgent) except -1:
         """Add a part to the sink, whose batch is appended at the end of the read cycle.
@@ -284,16 +207,17 @@ cdef class PartitionIntake:
         cdef DecodedRequest request
         cdef EnvelopeLayout layout
         cdef DirectOutcome outcome
-        if not self.decode(&part.header, body, entry, &request, &layout):
+        if not decode_entry(self.copier.route, self.copier.subject, &part.header, body, entry, &request, &layout):
             return part.refuse(index, MALFORMED_ENTRY)
         if not entry.size or part.outcomes[index].error:
             if part.header.numbering == NUMBERED_PER_PARTITION:
                 self.sink.deduplication.pass_number(part.header.producer, number_place(&request.numbered), now)
             return 0
-        if not part.header.is_awaited:
+        if not (part.header.is_awaited or request.inbox_length):
             request.policy = POLICY_LEADER  # the lane keeps the message for that long
         memset(&outcome, 0, sizeof(outcome))
         outcome.allows_gaps = part.header.numbering != NUMBERED_PER_PARTITION
+        outcome.has_own_inbox = request.inbox_length > 0
         store_directly(self.sink, &request, &layout, now, &outcome)
         if outcome.is_queued:
             part.outcomes[index] = MessageOutcome(outcome.offset, outcome.timestamp, 0, outcome.is_duplicate)
@@ -302,13 +226,4 @@ cdef class PartitionIntake:
         if outcome.refusal.error != ACK_OK:
             part.needs_confirmation |= outcome.needs_commit or outcome.refusal.error == ACK_INCORRECT_OFFSET
             return part.refuse(index, error_of_refusal(&outcome.refusal, outcome.offset))
-        return 0 if outcome.is_queued else part.refuse(index, MALFORMED_ENTRY)
-
-
-cdef size_t largest_envelope(const PartHeader* header, const uint8_t* body) noexcept:
-    cdef const PartEntry* entry = <const PartEntry*> (body + header.inbox_length)
-    cdef size_t largest = 0
-    for _ in range(header.count):
-        largest = max(largest, entry.size)
-        entry = next_entry(entry)
-    return largest
+        return 0 if outcome.is_queued or request.policy == POLICY_NONE else part.refuse(index, MALFORMED_ENTRY)

@@ -3,6 +3,27 @@ cdef enum:
     MESSAGE_COST = 256
 
 
+cdef enum PartState:
+    AWAITING_PARTITION  # queued while its partition is paused or has no leader
+    BEHIND_NATS  # queued, and could overtake a message that is still in NATS
+    QUEUED
+    SENT
+    REQUEUED  # this and the next: an earlier attempt may have stored it
+    RESENT
+    IN_NATS  # its messages went through NATS, and its entries only have their numbers
+    FINISHED
+
+
+cdef class LaneSupervision:
+    cpdef locate(self, PublishLane lane)
+    cpdef prepare(self, PublishLane lane)
+    cpdef flush_nats(self, PublishLane lane)
+    cpdef wake(self)
+    cpdef str explain_timeout(self, PublishLane lane)
+    cpdef tuple explain_missing_leader(self, bytes stream_id, partition)
+    cpdef str postpone(self, bytes stream_id, partition)
+
+
 cdef class PartOwner:
     cdef dict parts  # for each lane, a dict with the unfinished ones as keys
     cdef int64_t inflight_cost
@@ -24,13 +45,9 @@ cdef class Part:
     cdef int64_t cost
     cdef double created
     cdef uint64_t lane_number  # `lane.next_number` at its creation
-    cdef bint via_nats  # if so, its entries only have the numbers of its messages
-    cdef uint32_t unacked  # with `via_nats`
-    cdef bint is_behind_nats  # whether it could overtake a message that is still in NATS
-    cdef bint awaits_partition  # whether its partition was not ready, and nobody has waited for that yet
-    cdef bint may_be_stored  # by an earlier attempt
+    cdef PartState state
+    cdef uint32_t unacked  # while it is IN_NATS
     cdef bytes earlier_failure  # of its call in this lane, after which it must not be sent again
-    cdef readonly bint is_finished
 
     cdef int add(self, const PartEntry* entry, const uint8_t* request) except -1
     cdef inline const PartEntry* first_entry(self) noexcept
@@ -48,11 +65,12 @@ cdef class PublishLane:
     cdef readonly StreamRoute route
     cdef readonly int partition
     cdef bytes subject
-    cdef uint64_t version  # of the table, for which the next four are valid
+    cdef uint64_t version  # of the table, for which the next five are valid
     cdef public str leader
     cdef public FrameWriter writer
     cdef public bint via_nats
     cdef public bint is_numbered
+    cdef public list twins
     cdef uint64_t sender  # also its producer id
     cdef uint64_t next_number
     cdef Part filling  # the part to which a call is adding messages
@@ -68,12 +86,14 @@ cdef class PublishLane:
     # Messages that wait for a commit have their own share, because the others are acked with too few replicas too.
     cdef LaneShare share, commit_share
 
-    cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox, bint via_nats)
+    cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox)
+    cdef int enqueue(self, Part part) except -1
     cdef int send_queued(self) except -1
     cdef inline LaneShare share_for(self, bint is_awaited, int64_t policy)
     cpdef Part last_unordered_part(self, PartOwner owner)
 
     # Internal to this part:
+    cdef inline PartState first_state(self) except *
     cdef int send_up_to(self, FrameWriter writer, int64_t cost) except -1
     cdef int take_back(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1
     cdef int fail_all_queued(self, bytes error) except -1
@@ -83,7 +103,7 @@ cdef class PublishLane:
 
 
 cdef class LaneTable:
-    cdef public object supervisor
+    cdef public LaneSupervision supervisor
     cdef public SharedBufferBudget budget
     cdef public uint64_t version
     cdef dict parts  # the unfinished ones as keys, the oldest first
@@ -93,6 +113,7 @@ cdef class LaneTable:
     cdef public bint is_watched  # whether the supervisor calls `expire` regularly
     cdef readonly ShareTable shares
     cdef public bint batches_linger  # whether `batch.max.time` is set
+    cdef public bint carries_inboxes  # whether all leaders send acks to the inboxes that clients choose
     cdef readonly uint64_t answered, resent, dropped  # numbers of messages
 
     cdef PublishLane lane_of(self, StreamRoute route, int partition)

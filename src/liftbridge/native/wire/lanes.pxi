@@ -23,6 +23,31 @@ cdef int64_t ANY_COST = <int64_t> 1 << 60
 cdef bytes CALL_ENDED = temporary_error("the call has ended")
 
 
+cdef class LaneSupervision:
+    """What lanes and leaders ask of their server. Unless these methods are overridden, all messages go through NATS."""
+
+    cpdef locate(self, PublishLane lane):
+        pass
+
+    cpdef prepare(self, PublishLane lane):
+        raise NotImplementedError
+
+    cpdef flush_nats(self, PublishLane lane):
+        raise NotImplementedError
+
+    cpdef wake(self):
+        pass
+
+    cpdef str explain_timeout(self, PublishLane lane):
+        return "the leader has sent no ack"
+
+    cpdef tuple explain_missing_leader(self, bytes stream_id, partition):
+        return False, "this server does not lead the partition"
+
+    cpdef str postpone(self, bytes stream_id, partition):
+        return ""
+
+
 cdef class PartOwner:
     """The base of the object that turns the results of one call's parts into responses."""
 
@@ -48,10 +73,11 @@ cdef class PartOwner:
 
 @cython.final
 cdef class Part:
-    """Consecutive messages of one call in one lane.
+    """Consecutive messages of one call in one lane."""
 
-    Messages that go through NATS have parts too, so that they are counted and time out alike.
-    """
+    @property
+    def is_finished(self) -> bool:
+        return self.state == FINISHED
 
     def __dealloc__(self):
         bytes_free(&self.body)
@@ -78,25 +104,25 @@ cdef class Part:
         return <const PartEntry*> (self.body.data + self.header.inbox_length)
 
     cdef bytes qualify(self, bytes error):
-        return with_unknown_outcome(error) if self.may_be_stored else error
+        return with_unknown_outcome(error) if self.state in (REQUEUED, RESENT) else error
 
     cdef int fail(self, bytes error) except -1:
-        if self.is_finished:
+        if self.state == FINISHED:
             return 0
-        self.may_be_stored |= self.via_nats or self.header.ticket in self.lane.sent
         if self.owner.is_closed and not self.header.is_awaited:
             self.lane.table.dropped += self.header.count
         self.lane.stop_successors(self, error)
-        self.owner.on_failure(self, self.qualify(error))
+        error = with_unknown_outcome(error) if self.state in (SENT, IN_NATS) else self.qualify(error)
+        self.owner.on_failure(self, error)
         self.finish()
         return self.owner.on_finished()
 
     cdef int finish(self) except -1:
         cdef LaneTable table = self.lane.table
         cdef dict siblings
-        if self.is_finished:
+        if self.state == FINISHED:
             return 0
-        self.is_finished = True
+        self.state = FINISHED
         del table.parts[self]
         siblings = self.owner.parts[self.lane]
         del siblings[self]
@@ -118,6 +144,7 @@ cdef class PublishLane:
         writer: the way to it, or None while there is no link.
         via_nats: whether new messages go through NATS instead.
         is_numbered: whether messages without a producer number get one, so that they can be resent.
+        twins: the route and the number of each partition of another stream that has the same subject.
     """
 
     def __init__(self, LaneTable table not None, StreamRoute route not None, int partition):
@@ -133,7 +160,7 @@ cdef class PublishLane:
         self.share = LaneShare(route.partitions)
         self.commit_share = LaneShare(route.partitions)
 
-    cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox, bint via_nats):
+    cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox):
         cdef Part part = Part.__new__(Part)
         part.header = header[0]
         part.lane = self
@@ -141,7 +168,6 @@ cdef class PublishLane:
         part.owner = owner
         part.created = time.monotonic()
         part.lane_number = self.next_number
-        part.via_nats = via_nats
         memcpy(part.header.stream_id, <const char*> self.route.stream_id, 16)
         part.header.sender = self.sender
         part.header.partition = self.partition
@@ -152,23 +178,27 @@ cdef class PublishLane:
         self.table.parts[part] = None
         owner.parts.setdefault(self, {})[part] = None
         part.charge(MESSAGE_COST)
-        if not via_nats:
-            part.is_behind_nats = self.partition in self.route.in_nats
-            self.route.in_nats.discard(self.partition)
-            self.queued[part] = None
-            part.awaits_partition = self.route.flags_of(self.partition) & ROUTE_WAITING
-        if part.awaits_partition and not self.is_preparing:
-            self.is_preparing = True
-            self.table.supervisor.prepare(self)
-        if not self.table.is_watched and self.table.supervisor is not None:
+        if not self.table.is_watched:
             self.table.supervisor.wake()
         return part
+
+    cdef int enqueue(self, Part part) except -1:
+        self.queued[part] = None
+        part.state = AWAITING_PARTITION if self.route.flags_of(self.partition) & ROUTE_WAITING else self.first_state()
+        if part.state == AWAITING_PARTITION and not self.is_preparing:
+            self.is_preparing = True
+            self.table.supervisor.prepare(self)
+        return 0
+
+    cdef inline PartState first_state(self) except *:
+        # The copy of a message that a twin has acked may still be in NATS, whichever server has published it.
+        return BEHIND_NATS if self.twins or self.partition in self.route.in_nats else QUEUED
 
     cdef inline LaneShare share_for(self, bint is_awaited, int64_t policy):
         return self.commit_share if is_awaited and policy == POLICY_ALL else self.share
 
     cpdef Part last_unordered_part(self, PartOwner owner):
-        """Return the last part that a message of `owner` must not overtake through NATS, or None."""
+        """Return the last part that a message of `owner` must not overtake on another route, or None."""
         cdef Part part
         if self.sent or self.queued:
             for parts in (self.queued, self.sent.values()):
@@ -208,9 +238,11 @@ cdef class PublishLane:
                 continue
             if writer is None:
                 break
-            if part.is_behind_nats:
+            if part.state == BEHIND_NATS:
+                self.route.in_nats.discard(self.partition)
                 for part in self.queued:
-                    part.is_behind_nats = False
+                    if part.state == BEHIND_NATS:
+                        part.state = QUEUED
                 self.is_flushing = True
                 self.table.supervisor.flush_nats(self)
                 break
@@ -222,10 +254,11 @@ cdef class PublishLane:
             part.header.length = part.body.length
             self.sent[part.header.ticket] = self.table.tickets[part.header.ticket] = part
             part.header.oldest_number = (<Part> next(iter(self.sent.values()))).lane_number
-            if part.may_be_stored:
+            part.state = RESENT if part.state == REQUEUED else SENT
+            if part.state == RESENT:
                 part.header.age = MAX_TRANSIT_MS + int(1000 * (time.monotonic() - part.created))
                 self.table.resent += part.header.count
-            writer.add_part(&part.header, part.body.data)
+            writer.add_part(&part.header, part.body.data, part)
         return 0
 
     def end_flush(self) -> None:
@@ -243,9 +276,10 @@ cdef class PublishLane:
         cdef Part part
         self.is_preparing = False
         for part in list(self.queued):
-            if part.awaits_partition and error is not None and part.header.numbering != NUMBERED_PER_STREAM:
-                part.fail(error)
-            part.awaits_partition = False
+            if part.state == AWAITING_PARTITION:
+                part.state = self.first_state()
+                if error is not None and part.header.numbering != NUMBERED_PER_STREAM:
+                    part.fail(error)
         self.send_queued()
 
     # -- failures
@@ -278,9 +312,9 @@ cdef class PublishLane:
             self.queued[part] = None
             self.queued.move_to_end(part, last=False)
             del self.table.tickets[part.header.ticket]
-            part.may_be_stored |= may_be_stored
+            part.state = REQUEUED if may_be_stored or part.state == RESENT else QUEUED
         for part in parts:
-            if part.may_be_stored and part.header.numbering == UNNUMBERED:
+            if part.state == REQUEUED and part.header.numbering == UNNUMBERED:
                 part.fail(error)
             elif part.owner.is_closed and part.header.is_awaited:
                 part.fail(CALL_ENDED)  # its client may have published it again elsewhere
@@ -320,14 +354,16 @@ cdef class PublishLane:
         if result.status != PART_REFUSED:
             return self.take_back(0, True, errors[0])
         del self.sent[result.ticket], self.table.tickets[result.ticket]
+        part.state = REQUEUED if part.state == RESENT else QUEUED
         return part.fail(errors[0])
 
 
 @cython.final
 cdef class LaneTable:
-    """The parts of all lanes. Without a `supervisor`, all lanes use NATS."""
+    """The parts of all lanes."""
 
     def __cinit__(self):
+        self.supervisor = LaneSupervision()
         self.parts = {}
         self.tickets = {}
         self.stalled = {}
@@ -344,7 +380,7 @@ cdef class LaneTable:
         if lane.route is not route:
             lane.route = route
             lane.subject = route.subject_of(partition)
-        if lane.version != self.version and self.supervisor is not None and route.name:
+        if lane.version != self.version and route.name:
             lane.version = self.version
             self.supervisor.locate(lane)
         return lane

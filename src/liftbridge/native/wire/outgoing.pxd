@@ -11,6 +11,11 @@ cdef struct EnvelopeLayout:
     size_t size
     Py_ssize_t plain_size  # the size of its largest plain copy; 0 without one, -1 if the headers are invalid
 
+# Restore a request of a part for `subject` as it was admitted. Returns False if it is invalid.
+cdef bint decode_entry(
+    StreamRoute route, bytes subject, const PartHeader* header, const uint8_t* body, const PartEntry* entry,
+    DecodedRequest* request, EnvelopeLayout* layout,
+) except -1
 # Compute the sizes in `layout`, whose subject and inbox are set.
 cdef int measure_envelope(const DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1
 # Like `measure_envelope` for a copy, which leaves out its inbox and numbers if it exceeds `limit`. Returns its size.

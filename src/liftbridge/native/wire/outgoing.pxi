@@ -18,6 +18,28 @@ cdef inline void put_inbox(ByteBuffer* b, uint8_t field, const uint8_t* inbox, s
             put_decimal(b, number)
 
 
+cdef inline bint decode_entry(
+    StreamRoute route, bytes subject, const PartHeader* header, const uint8_t* body, const PartEntry* entry,
+    DecodedRequest* request, EnvelopeLayout* layout,
+) except -1:
+    cdef PublishCallKind kind = <PublishCallKind> header.kind
+    cdef uint32_t age = entry.age + min(header.age, ~entry.age)  # at most the largest value
+    cdef int status = decode_alone(kind, <const uint8_t*> (entry + 1), entry.length, request)
+    request.stream = route.name
+    request.stream_length = len(route.name)
+    request.partition = header.partition
+    request.policy = header.policy
+    request.numbered = ProducerNumber(header.producer, entry.number, entry.unacked, age)
+    if header.numbering == NUMBERED_BY_SERVER:
+        request.numbered.unacked = min(entry.number - header.oldest_number, <uint64_t> MAX_UNACKED)
+    if not is_unary(kind):
+        request.inbox_length = 0
+    layout[0] = EnvelopeLayout(subject, len(subject), body, header.inbox_length, entry.message, entry.size, 0)
+    if request.inbox_length:
+        layout.number = NO_NUMBER
+    return status >= 0
+
+
 cdef inline int measure_envelope(const DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1:
     layout.size = (
         ENVELOPE_HEADER + number_size(<uint64_t> request.expected_offset) + field_size(request.key_length)

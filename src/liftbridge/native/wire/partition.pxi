@@ -737,8 +737,7 @@ cdef class PartitionSink(SubscriptionSink):
             message.outcome.timestamp = message.timestamp
             if refusal != NULL:
                 message.outcome.refusal = refusal[0]
-            return 0
-        if not envelope.inbox_length:
+        if not envelope.inbox_length or (message.outcome != NULL and not message.outcome.has_own_inbox):
             return 0
         entry.offset = offset
         entry.policy = <int> envelope.policy

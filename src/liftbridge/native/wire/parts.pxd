@@ -66,7 +66,8 @@ cdef class FrameWriter:
     cdef object send
     cdef object bound_flush
 
-    cdef int add_part(self, const PartHeader* header, const uint8_t* body) except -1
+    # `body` stays valid and unchanged for as long as `owner` exists.
+    cdef int add_part(self, const PartHeader* header, const uint8_t* body, owner) except -1
     cdef int add_result(self, ResultHeader header, const MessageOutcome* outcomes, errors) except -1
     cdef int add_failure(self, uint64_t ticket, uint32_t status, bytes error) except -1
 

@@ -73,7 +73,7 @@ cdef class FrameWriter:
     def __dealloc__(self):
         bytes_free(&self.data)
 
-    cdef int add_part(self, const PartHeader* header, const uint8_t* body) except -1:
+    cdef int add_part(self, const PartHeader* header, const uint8_t* body, owner) except -1:
         self.write(header, sizeof(PartHeader))
         self.write(body, header.length)
         return self.flush_soon()

@@ -1,8 +1,8 @@
-# Admits the messages of `Publish`, `PublishAsync`, `PublishBatches`, `PublishToSubject` and `Append`. routing.pxi
-# sends them on, and responses.pxi answers them.
+# Admits the messages of `Publish`, `PublishAsync`, `PublishBatches`, `PublishToSubject` and `Append`. routing.pxi or
+# through_nats.pxi sends them on, and responses.pxi answers them.
 #
 # `PublishCall.publish` accepts a request, refuses it, or stops the call because it has to wait for something.
-# broker/api/publish_waits.py does the waiting, and the same request is then submitted again.
+# broker/publishing/waits.py does the waiting, and the same request is then submitted again.
 #
 # Invariants:
 # - A message that has to wait has had no effect yet and has not been charged to a quota. The earlier messages of its
@@ -10,13 +10,16 @@
 # - A permanent refusal rests on metadata that was current after the request had arrived.
 #
 # Uses: bytes, grpc, envelope, reasons, plain, request, read_cycle, stream, parts, batches, quota, routes, checks,
-# outgoing, lanes, responses, routing
+# outgoing, lanes, responses, routing, through_nats
 
 cdef enum:
     MAX_CACHED = 1024  # how many names of denied or missing streams a call caches, and how many producers
     QUIET_CALL_COST = 65536  # a call with no more than this in flight does not wait behind a burst
 
 cdef bytes NO_SUCH_STREAM = encode_error(ERROR_NOT_FOUND, b"STREAM_NOT_FOUND", b"no such stream")
+cdef bytes ONLY_SERVERS = encode_error(
+    ERROR_PERMISSION_DENIED, b"PERMISSION_DENIED", b"only servers publish to this stream",
+)
 cdef bytes NO_NATS = encode_error(ERROR_INTERNAL, b"NATS_UNAVAILABLE", b"the server has no connection to NATS")
 
 
@@ -34,7 +37,7 @@ cdef class PublishCall(InlineRequestHandler):
         self.number = number
         self.kind = responses.kind
         self.responses = responses
-        self.routing = CallRouting(responses, lanes, table.copies, upstream)
+        self.routing = CallRouting(responses, lanes)
         self.table = table
         self.upstream = upstream
         self.unusable = {}
@@ -190,6 +193,8 @@ cdef class PublishCall(InlineRequestHandler):
         self.credit = 0
         if self.meter is not None:
             self.meter.end_batch()
+        if self.nats is not None:
+            self.nats.flush()
         self.routing.flush()
         self.responses.update_charge()
         return 0
@@ -247,6 +252,8 @@ cdef class PublishCall(InlineRequestHandler):
             if not self.routing.place_numbered(request, route):
                 self.obstacle_detail = route.stream_id, route.partitions, request.numbered.producer
                 return self.wait_or_fail(request, PRODUCER_UNPLACED, failure)
+        if route.internal and not self.is_internal:
+            return self.refuse_if_current(request, None, ONLY_SERVERS, failure)
         if (error := check_request(request, self.kind == APPEND_CALL, route, self.table)) is not None:
             return self.refuse_if_current(request, <CallStream> found, error, failure)
         if request.inbox_length and not self.inbox_checked:
@@ -261,6 +268,7 @@ cdef class PublishCall(InlineRequestHandler):
         cdef StreamRoute route = stream.route
         cdef PublishLane lane = self.routing.lanes.lane_of(route, request.partition)
         cdef bint is_awaited = not self.silent and request.policy != POLICY_NONE
+        cdef bint via_nats = goes_through_nats(request, lane)
         cdef EnvelopeLayout layout
         cdef size_t size
         self.routing.measure(request, stream, lane, is_awaited, &layout)
@@ -275,16 +283,14 @@ cdef class PublishCall(InlineRequestHandler):
             if (error := self.responses.earlier_failure(route.name, request.partition)) is not None:
                 return self.refuse(request, error)
         # A unary call delays no other message, and its caller may not wait for a later error.
-        if route.flags_of(request.partition) & ROUTE_WAITING and (
-            is_unary(self.kind) or goes_through_nats(request, lane)
-        ):
+        if route.flags_of(request.partition) & ROUTE_WAITING and (is_unary(self.kind) or via_nats):
             return self.wait_or_fail(request, PARTITION_NOT_READY, failure)
         if not self.routing.lanes.shares.admits(lane.share_for(is_awaited, request.policy), self.skips_windows):
             self.obstacle_detail = lane, lane.share_for(is_awaited, request.policy), self.request_cost
             return self.wait_or_fail(request, WINDOW_FULL, failure)
-        if goes_through_nats(request, lane) and not self.lane_awaited:
-            self.obstacle_detail = lane.last_unordered_part(self.responses)
-            if self.obstacle_detail is not None:
+        if (via_nats or (lane.twins and lane.filling is None)) and not self.lane_awaited:
+            self.obstacle_detail = self.overtaken_parts(lane, via_nats)
+            if self.obstacle_detail:
                 return LANE_NOT_EMPTY
         if self.meter is not None and not self.meter.charge(
             route.quota_owner, request.size, max(request.append.events, 1u),
@@ -292,8 +298,22 @@ cdef class PublishCall(InlineRequestHandler):
             return QUOTA_EXCEEDED
         self.lane_awaited = False
         self.sent = route
-        self.routing.send(request, lane, &layout, is_awaited)
+        if not is_awaited and self.responses.batch is not None:
+            self.responses.batch.unanswered -= 1
+        if via_nats:
+            self.nats = self.nats or NatsSender(self.responses, self.table.copies, self.upstream)
+            self.nats.send(request, lane, &layout, is_awaited)
+        else:
+            self.routing.send(request, lane, &layout, is_awaited)
         return NO_OBSTACLE
+
+    cdef list overtaken_parts(self, PublishLane lane, bint via_nats):
+        """Return the parts that a message for `lane` has to wait for, because it would take another route."""
+        cdef list parts = [lane.last_unordered_part(self.responses) if via_nats else None]
+        for route, partition in lane.twins or ():
+            if (twin := (<StreamRoute> route).lanes.get(partition)) is not None:
+                parts.append((<PublishLane> twin).last_unordered_part(self.responses))
+        return [part for part in parts if part is not None]
 
     cdef int wait_or_fail(self, DecodedRequest* request, PublishWaitReason obstacle, tuple failure) except -1:
         """Return `obstacle`, unless the request has already waited for its partition in vain."""
@@ -325,7 +345,7 @@ cdef class PublishCall(InlineRequestHandler):
         """Refuse a message, without leaving a gap in its producer's numbers that would fail the next ones."""
         cdef StreamRoute route = stream.route
         if (
-            numbering_of(request) == NUMBERED_PER_PARTITION and not is_unary(self.kind) and not route.internal
+            numbering_of(request) == NUMBERED_PER_PARTITION and not is_unary(self.kind)
             and 0 <= request.partition < route.partitions and not route.flags_of(request.partition)
         ):
             self.routing.skip_number(request, stream, self.routing.lanes.lane_of(route, request.partition))

@@ -14,6 +14,7 @@ cdef class CallResponses(PartOwner):
     cdef public ConnectionFlowControl flow  # the budget of a streaming call; None for a unary one
     cdef int64_t charged  # the bytes that `flow` counts for this call
     cdef public bint awaited
+    cdef bint has_own_inbox  # whether the client of a unary call has chosen the inbox
     cdef ByteBuffer answers
     cdef UnackedMessages unacked
     cdef dict streams  # by name
@@ -28,7 +29,6 @@ cdef class CallResponses(PartOwner):
     # stands for all partitions.
     cdef dict failures
     cdef bytes ending  # the error with which the call will end, or None
-    cdef readonly bytes other  # the first stream that has acked a message although it was not the destination
 
     cdef CallStream stream_of(self, StreamRoute route)
     cpdef bint has_backlog(self) noexcept

@@ -40,7 +40,6 @@ cdef class CallResponses(PartOwner):
         self.streams = {}
         self.numbered_streams = []
         self.pending_batches = set() if kind == BATCH_CALL else None
-        self.other = b""
 
     def __dealloc__(self):
         bytes_free(&self.answers)
@@ -85,7 +84,7 @@ cdef class CallResponses(PartOwner):
         for part in self.unfinished_parts():
             # The client may publish again elsewhere, so a part that waits for a leader must not be stored much later.
             is_stalled = part.lane.is_preparing or part.lane in part.lane.table.stalled
-            if part.via_nats or (part.header.is_awaited and is_stalled and part.header.ticket not in part.lane.sent):
+            if part.state == IN_NATS or (part.header.is_awaited and is_stalled and part.state not in (SENT, RESENT)):
                 part.finish()
         self.unacked.forget()
         return 0
@@ -299,7 +298,7 @@ cdef class CallResponses(PartOwner):
         self.unacked.take(number)
         if batch is not None:
             self.answer_if_complete(batch)
-        if part.via_nats:
+        if part.state == IN_NATS:
             part.unacked -= 1
             if not part.unacked:
                 part.finish()
@@ -379,6 +378,8 @@ cdef int put_ack(
     put_field(b, ACK_PARTITION_SUBJECT_FIELD, route.subject, len(route.subject))
     put_field(b, ACK_MSG_SUBJECT_FIELD, subject, len(subject))
     put_number(b, ACK_OFFSET_FIELD, outcome.offset)
+    if (<CallResponses> part.owner).has_own_inbox:
+        number = NO_NUMBER
     put_inbox(b, ACK_ACK_INBOX_FIELD, part.body.data, part.header.inbox_length, number)
     put_field(b, ACK_CORRELATION_ID_FIELD, unacked.correlation(message), message.length)
     put_number(b, ACK_ACK_POLICY_FIELD, part.header.policy)

@@ -1,9 +1,6 @@
 cdef class CallRouting:
     cdef CallResponses responses
     cdef LaneTable lanes
-    cdef NatsRepublishBuffer copies
-    cdef SendBuffer upstream
-    cdef ByteBuffer publishes  # for NATS
     cdef list filled  # the lanes with a part that is being filled
     cdef dict earlier_numbers  # see `PublishCall.place_producer`
 
@@ -26,4 +23,6 @@ cdef class CallRouting:
         self, const DecodedRequest* request, PublishLane lane, const EnvelopeLayout* layout, bint is_awaited,
     )
 
-cdef bint goes_through_nats(const DecodedRequest* request, PublishLane lane) noexcept
+cdef PartHeader part_header(const DecodedRequest* request, PublishCallKind kind, bint is_awaited) noexcept
+# Return whether a message that would get this header fits into a part.
+cdef bint may_continue(Part part, const PartHeader* header) noexcept

@@ -1,10 +1,10 @@
-# Sends the admitted messages of a publish call on their way: into the lane of their partition, or through NATS.
+# Puts the admitted messages of a publish call into the lanes of their partitions.
 #
 # With PARTITION_BY_KEY, a client numbers its messages per stream, so each partition stores an increasing subsequence.
 # It does so under a producer id that is derived from the partition count. After partitions were added, a resent
 # message therefore finds its original, wherever its key belongs now (broker/publishing/producers.py).
 #
-# Uses: bytes, envelope, request, read_cycle, direct, parts, routes, outgoing, lanes, responses
+# Uses: envelope, request, parts, routes, outgoing, lanes, responses
 
 cdef enum:
     FULL_PART_BYTES = 131072
@@ -28,24 +28,33 @@ cpdef uint64_t stored_producer(uint64_t producer, bytes stream_id, uint64_t part
     return mix_bits(producer ^ stream ^ mix_bits(partitions << 32 | partition)) or 1
 
 
-cdef inline bint goes_through_nats(const DecodedRequest* request, PublishLane lane) noexcept:
-    # Only a lane can keep the order of numbers that have gaps.
-    return request.inbox_length or (lane.via_nats and not request.key_partitions)
+cdef inline PartHeader part_header(const DecodedRequest* request, PublishCallKind kind, bint is_awaited) noexcept:
+    cdef PartHeader header
+    memset(&header, 0, sizeof(header))
+    header.producer = request.numbered.producer
+    header.key_partitions = request.key_partitions
+    header.kind = kind
+    header.policy = request.policy
+    header.numbering = numbering_of(request)
+    header.is_awaited = is_awaited
+    return header
+
+
+cdef inline bint may_continue(Part part, const PartHeader* header) noexcept:
+    return (
+        part.header.producer == header.producer and part.header.policy == header.policy
+        and part.header.numbering == header.numbering and part.body.length < FULL_PART_BYTES
+    )
 
 
 @cython.final
 cdef class CallRouting:
-    """The messages that a call has admitted since its last flush. `upstream` is the connection to NATS."""
+    """The messages for lanes that a call has admitted since its last flush."""
 
-    def __init__(self, CallResponses responses, LaneTable lanes, NatsRepublishBuffer copies, SendBuffer upstream):
+    def __init__(self, CallResponses responses, LaneTable lanes):
         self.responses = responses
         self.lanes = lanes
-        self.copies = copies
-        self.upstream = upstream
         self.filled = []
-
-    def __dealloc__(self):
-        bytes_free(&self.publishes)
 
     cdef bint place_numbered(self, DecodedRequest* request, StreamRoute route) except -1:
         cdef ProducerNumber* numbered = &request.numbered
@@ -77,6 +86,7 @@ cdef class CallRouting:
         if request.inbox_length or (is_unary(self.responses.kind) and not is_awaited):
             layout.inbox = request.inbox
             layout.inbox_length = request.inbox_length
+            self.responses.has_own_inbox = True
         elif is_awaited:
             layout.number = self.responses.unacked.next_number()
         return measure_envelope(request, stream.route, layout)
@@ -85,18 +95,10 @@ cdef class CallRouting:
         self, const DecodedRequest* request, PublishLane lane, const EnvelopeLayout* layout, bint is_awaited,
     ) except -1:
         cdef const ProducerNumber* numbered = &request.numbered
-        cdef PartEntry entry = PartEntry(NO_NUMBER, numbered.number, numbered.unacked, numbered.age, layout.size, 0)
-        cdef Part part
-        if not is_awaited and self.responses.batch is not None:
-            self.responses.batch.unanswered -= 1
-        if goes_through_nats(request, lane):
-            put_commands(&self.publishes, request, lane.route, layout)
-            lane.route.in_nats.add(lane.partition)
-            if not is_awaited:
-                return 0
-        else:
-            entry.length = request.end - request.start
-        part = self.part_for(request, lane, layout, is_awaited)
+        cdef PartEntry entry = PartEntry(
+            NO_NUMBER, numbered.number, numbered.unacked, numbered.age, layout.size, request.end - request.start,
+        )
+        cdef Part part = self.part_for(request, lane, layout, is_awaited)
         if part.header.numbering == NUMBERED_BY_SERVER:
             entry.number = lane.next_number
             entry.age = 0
@@ -104,13 +106,12 @@ cdef class CallRouting:
         if is_awaited:
             entry.message = self.responses.unacked.next_number()
             self.responses.unacked.add(request, <void*> part, self.responses.batch)
-            part.unacked += 1
         return part.add(&entry, request.start)
 
     cdef int skip_number(self, const DecodedRequest* request, CallStream stream, PublishLane lane) except -1:
         cdef PartEntry entry = PartEntry(NO_NUMBER, request.numbered.number, request.numbered.unacked, 0, 0, 0)
         cdef EnvelopeLayout layout
-        if goes_through_nats(request, lane) or request.policy not in (POLICY_LEADER, POLICY_ALL):
+        if lane.via_nats or request.policy not in (POLICY_LEADER, POLICY_ALL):
             return 0
         self.measure(request, stream, lane, True, &layout)
         return self.part_for(request, lane, &layout, True).add(&entry, request.start)
@@ -119,31 +120,18 @@ cdef class CallRouting:
         self, const DecodedRequest* request, PublishLane lane, const EnvelopeLayout* layout, bint is_awaited,
     ):
         cdef Part part = lane.filling
-        cdef bint via_nats = goes_through_nats(request, lane)
-        cdef uint64_t producer = request.numbered.producer
-        cdef int numbering = numbering_of(request)
-        cdef PartHeader header
-        if numbering == UNNUMBERED and lane.is_numbered and not via_nats:
-            numbering = NUMBERED_BY_SERVER
-            producer = lane.sender
+        cdef PartHeader header = part_header(request, self.responses.kind, is_awaited)
+        if header.numbering == UNNUMBERED and lane.is_numbered:
+            header.numbering = NUMBERED_BY_SERVER
+            header.producer = lane.sender
         if part is None:
             self.filled.append(lane)
-        elif (
-            part.header.producer == producer and part.header.policy == request.policy and part.via_nats == via_nats
-            and part.header.numbering == numbering and part.body.length < FULL_PART_BYTES
-            # A part is answered as a whole, but the ack of a single message must not wait for a later batch's timer.
-            and not (self.lanes.batches_linger and self.responses.kind == STREAM_CALL)
-        ):
+        # A part is answered as a whole, but the ack of a single message must not wait for a later batch's timer.
+        elif may_continue(part, &header) and not (self.lanes.batches_linger and self.responses.kind == STREAM_CALL):
             return part
-        memset(&header, 0, sizeof(header))
-        header.producer = producer
-        header.key_partitions = request.key_partitions
-        header.kind = self.responses.kind
-        header.policy = request.policy
-        header.numbering = numbering
-        header.is_awaited = is_awaited
-        lane.filling = lane.new_part(self.responses, &header, layout.inbox[:layout.inbox_length], via_nats)
-        return lane.filling
+        part = lane.filling = lane.new_part(self.responses, &header, layout.inbox[:layout.inbox_length])
+        lane.enqueue(part)
+        return part
 
     cdef int flush(self) except -1:
         cdef PublishLane lane
@@ -151,11 +139,6 @@ cdef class CallRouting:
         self.filled = []
         for lane in filled:
             lane.filling = None
-        if self.publishes.length:
-            if self.copies is not None:
-                self.copies.send()  # they belong to earlier messages
-            self.upstream.send(self.publishes.data, self.publishes.length)
-            bytes_clear(&self.publishes)
         for lane in filled:
             lane.send_queued()
         return 0

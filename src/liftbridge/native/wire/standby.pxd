@@ -8,6 +8,9 @@ cdef extern from "native/shared/no_ack.h" nogil:
     uint64_t record_hash(const uint8_t* record)
     uint64_t xxh64(const uint8_t* data, size_t length)
 
+cdef extern from * nogil:
+    void prefetch "__builtin_prefetch" (const void* address)
+
 cdef struct Delivery:  # a message as NATS has delivered it
     const uint8_t* subject
     size_t subject_length
@@ -48,7 +51,7 @@ cdef struct StandbyEntry:
     int64_t offset  # of the record, or NO_RECORD or SETTLED
     int64_t timestamp
     uint32_t subject_length, reply_length, header_size, size, encoded_length, key_length
-    uint8_t is_record, is_awaited, is_doubtful, is_numbered
+    uint8_t is_record, is_awaited, is_doubtful, is_numbered, begins_block
 
 cdef struct IdFields:  # what identifies a duplicate
     const uint8_t* headers
@@ -58,9 +61,13 @@ cdef struct IdFields:  # what identifies a duplicate
     uint64_t[2] number  # the producer and its number, or zeros
     bint has_stored_number  # whether the log has a message with the same producer number
 
+# Entries are freed in the order of their arrival, so consecutive ones share a block of memory.
 cdef struct EntryList:
     StandbyEntry* oldest
     StandbyEntry* newest
+    void* oldest_block
+    uint8_t* room  # the unused end of the newest block
+    size_t room_size
 
 cdef struct EqualEntries:  # the unmatched entries with one hash, which are all messages or all records
     uint64_t hash
@@ -100,6 +107,7 @@ cdef class StandbyBuffer:
     cdef int add_record(self, MessageIdentity identity, int64_t offset) except -1 nogil
     cdef StandbyEntry* take_match(self, MessageIdentity identity, bint find_record) noexcept nogil
     cdef StandbyEntry* append(self, EntryList* entries, MessageIdentity identity, size_t length) except? NULL nogil
+    cdef StandbyEntry* allocate(self, EntryList* entries, size_t length) except NULL nogil
     cdef bint has_room(self, size_t size) noexcept nogil
     cdef void remove_oldest(self, EntryList* entries) noexcept nogil
     cdef EqualEntries* slot_of(self, uint64_t hash) noexcept nogil

@@ -23,7 +23,9 @@
 cdef int64_t NO_RECORD = 0x7FFFFFFFFFFFFFFF  # the offset of an unmatched message
 cdef enum:
     SETTLED = -1  # the offset of an entry that only waits to be freed
-    ENTRY_OVERHEAD = 200  # an entry, the allocator's header, and up to four slots
+    ENTRY_OVERHEAD = 200  # an entry, its padding, and up to four slots
+    MAX_BLOCK_BYTES = 32768
+    PREFETCH_DISTANCE = 8  # in records; a busy table is larger than the processor's caches
     NUMBER_BYTES = 16
     MAX_COMPARED = 1024  # limits the work for an awaited message that has the content of many no-ack ones
     MIN_SLOTS = 8
@@ -143,8 +145,9 @@ cdef class StandbyBuffer:
         identity.is_awaited = not (message.is_no_ack and is_valid)
         if identity.is_awaited and self.mode in (STANDBY_FOLLOW, STANDBY_HOLD_NO_ACK):
             return self.mode == STANDBY_FOLLOW
-        identity.delivery_hash = hash_delivery(delivery, ids)
         identity.record_hash = self.hash_as_record(message, ids) if is_valid else 0
+        prefetch(&self.slots[identity.record_hash & (self.capacity - 1)])
+        identity.delivery_hash = hash_delivery(delivery, ids)
         if self.mode == STANDBY_RECORD:
             self.add_record(identity, self.record_offset)
             if self.recovered is not None:
@@ -218,6 +221,9 @@ cdef class StandbyBuffer:
         cdef fingerprint record
         cdef MessageIdentity identity
         for i in range(count):
+            if i + PREFETCH_DISTANCE < count:
+                memcpy(&record, data + (i + PREFETCH_DISTANCE) * sizeof(fingerprint), sizeof(fingerprint))
+                prefetch(&self.slots[record.hash & (self.capacity - 1)])
             memcpy(&record, data + i * sizeof(fingerprint), sizeof(fingerprint))
             if record.offset < end:
                 identity = MessageIdentity(record_hash=record.hash, delivery_hash=0, is_awaited=False)
@@ -452,10 +458,7 @@ cdef class StandbyBuffer:
             if not self.size:
                 return NULL
             self.remove_oldest(&self.messages if self.messages.oldest != NULL else &self.records)
-        entry = <StandbyEntry*> malloc(sizeof(StandbyEntry) + length)
-        if entry == NULL:
-            out_of_memory()
-        memset(entry, 0, sizeof(StandbyEntry))
+        entry = self.allocate(entries, length)
         entry.hash = identity.delivery_hash if identity.is_awaited else identity.record_hash
         entry.delivery_hash = identity.delivery_hash
         entry.is_awaited = identity.is_awaited
@@ -472,6 +475,25 @@ cdef class StandbyBuffer:
         self.size += ENTRY_OVERHEAD + length
         return entry
 
+    cdef StandbyEntry* allocate(self, EntryList* entries, size_t length) except NULL nogil:
+        """Return a zeroed entry. Blocks grow with the buffer, so that a small one wastes no memory."""
+        cdef size_t size = (sizeof(StandbyEntry) + length + 7) & ~(<size_t> 7), block_size
+        cdef bint begins_block = size > entries.room_size
+        cdef StandbyEntry* entry = <StandbyEntry*> entries.room
+        if begins_block:
+            block_size = min(self.size // 32, <size_t> MAX_BLOCK_BYTES)
+            block_size = max(block_size // size, <size_t> 1) * size
+            if (entry := <StandbyEntry*> malloc(block_size)) == NULL:
+                out_of_memory()
+            entries.room_size = block_size
+        if entries.oldest == NULL:
+            entries.oldest_block = entry
+        entries.room = <uint8_t*> entry + size
+        entries.room_size -= size
+        memset(entry, 0, sizeof(StandbyEntry))
+        entry.begins_block = begins_block
+        return entry
+
     cdef inline bint has_room(self, size_t size) noexcept nogil:
         """The last eighth of the memory is for small buffers, so that one flood does not make all others overflow."""
         cdef size_t reserve = self.memory.limit // 8, used = self.memory.used + size
@@ -485,7 +507,11 @@ cdef class StandbyBuffer:
         size += entry.encoded_length + entry.key_length + NUMBER_BYTES * entry.is_numbered
         self.settle(entry)
         entries.oldest = entry.newer
-        free(entry)
+        if entries.oldest == NULL or entries.oldest.begins_block:
+            free(entries.oldest_block)
+            entries.oldest_block = entries.oldest
+        if entries.oldest == NULL:
+            entries.room_size = 0
         self.size -= size
         self.memory.used -= size
         self.memory.users -= self.size == 0

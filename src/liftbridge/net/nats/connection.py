@@ -105,7 +105,8 @@ class NatsConnection:
         payload_limit: keeps `max_payload` up to date.
         on_lost: called when the connection is lost. If the cause was a message above `max_payload`, the call
             is deferred until after the next connection attempt, which reveals the new limit.
-        on_refused: called with the subject of each publish that NATS refuses.
+        on_refused: called with the subject of each publish that NATS refuses. If it returns True, the
+            refusal is not logged.
         on_interrupted: called when messages of a link may be missing, before later ones arrive. It gets the
             link's `covered_until`, and whether the link was given up for its silence.
         may_move: returns whether a migration that is not necessary may begin now.
@@ -140,7 +141,7 @@ class NatsConnection:
         self._credentials = credentials
         self.pace = pace
         self.on_lost: Callable[[], None] | None = None
-        self.on_refused: Callable[[str], None] | None = None
+        self.on_refused: Callable[[str], bool] | None = None
         self._too_large = False  # disconnected for an oversized message; `on_lost` is pending
         self._ping_interval = ping_interval
         self._log = logging.getLogger(f"liftbridge.nats.{purpose}")
@@ -455,6 +456,15 @@ class NatsConnection:
         self.writer.write(data)
         return True
 
+    async def send_if_supported(self, data: bytes, version: tuple[int, int, int]) -> bool:
+        """Act like `enqueue`, but only if the NATS server that gets the bytes has at least this version."""
+        await self._migrator.wait_switched()
+        link = self._link
+        if link is None or (link.version or (0, 0, 0)) < version or not self.writer.has_room():
+            return False
+        self.writer.write(data)
+        return True
+
     async def wait_room(self) -> None:
         """Wait while the send buffer is full."""
         while self.writer.is_open and not self.writer.has_room():
@@ -599,9 +609,9 @@ class NatsConnection:
             return
         refused = _NO_PUBLISH.search(text)
         if refused:
+            if refused["subject"] and self.on_refused and self.on_refused(_unquoted(refused["subject"])):
+                return
             self.refused_publishes += 1
-            if refused["subject"] and self.on_refused is not None:
-                self.on_refused(_unquoted(refused["subject"]))
             self._unlogged_refusals += 1
             now = trio.current_time()
             if now - self._refusal_logged_at < REFUSAL_LOG_INTERVAL:

@@ -116,10 +116,15 @@ class NatsLink:
         return bool(self.info.get("ldm"))
 
     @property
+    def version(self) -> tuple[int, ...] | None:
+        """The version of the NATS server, or None if that is unknown."""
+        version = re.match(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", str(self.info.get("version")))
+        return None if version is None else tuple(map(int, version.groups()))
+
+    @property
     def is_outdated(self) -> bool:
         """Whether the NATS server is older than `MIN_VERSION`."""
-        version = re.match(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", str(self.info.get("version")))
-        return version is not None and tuple(map(int, version.groups())) < MIN_VERSION
+        return (self.version or MIN_VERSION) < MIN_VERSION
 
     @property
     def silent(self) -> bool:

@@ -119,7 +119,7 @@ class Copies(wire.NatsRepublishBuffer):
         pass
 
 
-class Leader:
+class Leader(wire.LaneSupervision):
     """The partition of a keyed stream and a publish call, connected by a lane or as if by NATS."""
 
     def __init__(
@@ -144,16 +144,16 @@ class Leader:
         router = wire.AckRouter(b"ack")
         self.lanes = router.lanes
         self.call = router.open(owner, routes, self.upstream, kind)
+        copier = wire.PartitionCopier(copies, wire.CopyHolder(), wire.copy_mark(bytes(16), 0), 7)
         self.intake = route.intakes[0] = wire.PartitionIntake(
-            routes, self.sink, 7, lambda: False, lambda callback: callback(True)
+            routes, self.sink, copier, lambda: False, lambda callback: callback(True)
         )
-        own_results = wire.FrameWriter(self.lanes.receive_results)
-        self.receiver = wire.PartReceiver(routes, own_results, lambda *_: (False, "it does not lead"))
+        self.receiver = wire.PartReceiver(routes, self.lanes)
         self.writer: wire.FrameWriter = self.receiver
         if direct:
-            self.lanes.supervisor = SimpleNamespace(locate=self._locate, wake=lambda: None)
+            self.lanes.supervisor = self
 
-    def _locate(self, lane: wire.PublishLane) -> None:
+    def locate(self, lane: wire.PublishLane) -> None:
         lane.writer = self.writer
         lane.via_nats = False
         lane.is_numbered = True

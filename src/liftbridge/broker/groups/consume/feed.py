@@ -25,7 +25,7 @@ from liftbridge.broker.groups.consume.responses import ResponseQueue, header_of
 from liftbridge.broker.partitions.reading.availability import serves_member
 from liftbridge.broker.partitions.reading.subscriptions import FOLLOWER_TIMEOUT
 from liftbridge.broker.periodic import next_check
-from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.core.metadata.model import StreamRecord, is_unfinished
 from liftbridge.core.metadata.validation import shown
 from liftbridge.native._replication import BatchCutter, RecordSender
 from liftbridge.net.rpc import EncodedGrpcMessages, Metadata, RpcFailedError, StatusCode, rpc_error
@@ -44,6 +44,7 @@ from liftbridge.util.backoff import ExponentialBackoff
 _OVERLAP_DELAY = 0.5  # see `Member.may_overlap`
 _READONLY_POLL_INTERVAL = 5.0
 _FOLLOWER_POLL_INTERVAL = 1.0
+_RESTORE_POLL_INTERVAL = 1.0
 # A follower's metadata may be this old when it reads a backlog. A purge waits longer for a silent server.
 _MAX_METADATA_AGE = 0.5
 _FAILURES_BEFORE_WARNING = 20  # about 15 s of retries, which is longer than a failover
@@ -109,8 +110,12 @@ class PartitionFeed(RecordSender):
     async def _open(self) -> None:
         owned = self._owned
         await self._cluster.controller.wait_current()
-        if (stream := self._cluster.controller.state.streams.get(owned.stream)) is None:
-            raise _deleted_error(owned)
+        while True:
+            if (stream := self._cluster.controller.state.streams.get(owned.stream)) is None:
+                raise _deleted_error(owned)
+            if stream.mirror or not is_unfinished(stream):
+                break
+            await trio.sleep(_RESTORE_POLL_INTERVAL)  # the restore also brings the group's positions
         self._stream = stream
         await self._fetch_position()
         if self._member.may_overlap:

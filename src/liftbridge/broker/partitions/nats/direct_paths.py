@@ -20,12 +20,15 @@ from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.native._wire import (
+    CopyHolder,
     Part,
+    PartitionCopier,
     PartitionIntake,
     PartitionSink,
     PlainNatsRoute,
     RouteTable,
     StreamRoute,
+    copy_mark,
 )
 
 
@@ -33,7 +36,8 @@ class DirectPublishRegistry:
     """The registry of direct paths, on which this server stores publishes without a round trip
     through NATS."""
 
-    def __init__(self, routes: RouteTable, copies: NatsRepublishQueue) -> None:
+    def __init__(self, routes: RouteTable, copies: NatsRepublishQueue, holder: CopyHolder) -> None:
+        self._holder = holder
         self._routes = routes
         self.copies = copies
         self._index = SubjectIndex()
@@ -55,17 +59,18 @@ class DirectPublishRegistry:
         self._index.remove(name)
         self._streams.pop(name, None)
 
-    def needs_nats(self, stream: StreamRecord, partition_id: int) -> bool:
-        """Return whether publishes to a partition must go through NATS.
+    def twins(self, stream: StreamRecord, partition_id: int) -> list[tuple[StreamRoute, int]]:
+        """Return the partitions of other streams whose subject is identical to that of this partition.
 
-        That is so if NATS picks one stream of a load-balance group, or if several streams record the subject
-        and must store its messages in the same order.
+        Each stores the messages of the others, and has to keep the order in which a publisher sent them.
         """
         subject = stream.partition_subject(partition_id)
-        return bool(stream.group) or any(
-            name != stream.name and self._streams[name].partition_subject(other_id) == subject
-            for name, other_id in self._index.recorders(subject)
-        )
+        return [
+            (route, other_id)
+            for route, other_id in self._routes_of(subject)
+            if (name := route.name.decode()) != stream.name
+            and self._streams[name].partition_subject(other_id) == subject
+        ]
 
     def _is_shared(self, subject: str) -> bool:
         return len(self.recorders(subject)) > 1
@@ -103,7 +108,9 @@ class DirectPublishRegistry:
     ) -> PartitionIntake:
         """Register a new leader. `confirm` tells a callback whether it still leads."""
         is_shared = partial(self._is_shared, stream.partition_subject(partition_id))
-        intake = PartitionIntake(self._routes, sink, secrets.randbits(64) | 1, is_shared, confirm)
+        mark = copy_mark(stream.stream_id.bytes, partition_id)
+        copier = PartitionCopier(self.copies, self._holder, mark, secrets.randbits(64) | 1)
+        intake = PartitionIntake(self._routes, sink, copier, is_shared, confirm)
         route = self._routes.get(stream.name.encode())
         if route is not None and route.stream_id == stream.stream_id.bytes:
             route.intakes[partition_id] = intake

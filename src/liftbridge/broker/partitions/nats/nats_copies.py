@@ -8,7 +8,7 @@ NATS delivers a copy back to the leader, which drops it. Turning off echo on the
 but would also hide the copy from this server's other streams, to which a subject mapping in NATS may route
 it.
 
-Invariant: copies and the messages that go through NATS leave in the order in which this server handled them.
+Invariant: copies and the messages that go through NATS leave in the order in which they were queued.
 
 Tests: tests/system/server/test_server_direct.py.
 """

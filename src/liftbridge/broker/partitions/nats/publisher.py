@@ -17,9 +17,8 @@ from __future__ import annotations
 import secrets
 from typing import Any, TypeVar
 
-import trio
-
 from liftbridge.broker.partitions.nats.direct_paths import DirectPublishRegistry
+from liftbridge.broker.partitions.nats.interest import InterestWatcher
 from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
 from liftbridge.core.metadata.validation import shown
 from liftbridge.native._wire import (
@@ -27,19 +26,13 @@ from liftbridge.native._wire import (
     PublishCall,
     PublishCallKind,
     RouteTable,
-    encode_publish_envelope,
 )
 from liftbridge.net.nats.connection import NatsConnection
-from liftbridge.net.nats.connection import NatsUnavailableError as NatsUnavailableError
+from liftbridge.net.nats.traces import SubjectTracer
 from liftbridge.net.sockets import ReadCycle
-from liftbridge.proto import api_pb2
 from liftbridge.protocol.reasons import Reason
 
 Owner = TypeVar("Owner")
-
-
-class PublishRefusedError(Exception):
-    """A message is too large for NATS."""
 
 
 class NatsPublisher:
@@ -48,6 +41,7 @@ class NatsPublisher:
     Attributes:
         routes: maps streams to subjects.
         paths, copies: the direct paths to local leaders, and the NATS copies of messages that take them.
+        interest: drops the copies that nobody would receive.
     """
 
     def __init__(self, connection: NatsConnection, namespace: str, read_cycle: ReadCycle) -> None:
@@ -58,8 +52,9 @@ class NatsPublisher:
         self._refused: set[str] = set()  # subjects that NATS has refused in this read cycle
         self.copies = NatsRepublishQueue(connection, read_cycle)
         self.routes = RouteTable(self.copies)
-        self.paths = DirectPublishRegistry(self.routes, self.copies)
-        self._sending: set[trio.Event] = set()  # publishes that wait for space in the write buffer
+        self._tracer = SubjectTracer(connection, f"{namespace}.ack.{secrets.token_hex(11)}")
+        self.interest = InterestWatcher(self._tracer, read_cycle)
+        self.paths = DirectPublishRegistry(self.routes, self.copies, self.interest)
         prefix = f"{namespace}.ack.{secrets.token_hex(11)}"
         self._inboxes = f"{prefix}.*.*"
         self.router = AckRouter(prefix.encode())
@@ -67,6 +62,7 @@ class NatsPublisher:
     async def start(self) -> None:
         """Subscribe to the inboxes. Call this once, before the first call."""
         await self.connection.subscribe(self._inboxes, self.router)
+        await self._tracer.start()
 
     def _on_lost(self) -> None:
         """Fail all messages that are waiting for an ack, because the connection was lost."""
@@ -77,10 +73,13 @@ class NatsPublisher:
         self.router.refuse_larger(limit, text, behind)
         self.router.lose("the server lost its connection to NATS before the ack came")
 
-    def _on_refused(self, subject: str) -> None:
+    def _on_refused(self, subject: str) -> bool:
+        if self._tracer.on_refused(subject):
+            return True
         self._refused.add(subject)
         if not self._read_cycle.before_end(self._answer_refused):
             self._answer_refused()
+        return False
 
     def _answer_refused(self) -> None:
         """Fail the messages whose subjects NATS has refused in this read cycle."""
@@ -109,29 +108,4 @@ class NatsPublisher:
     async def published(self) -> None:
         """Wait until NATS has all messages that this server has published so far.
         Raises NatsUnavailableError."""
-        for left in list(self._sending):
-            await left.wait()
         await self.connection.flush()
-
-    async def publish(self, subject: str, message: api_pb2.Message) -> None:
-        """Publish a message that the server generated, without waiting for an ack.
-
-        Raises PublishRefusedError if it is too large for NATS, and NatsUnavailableError.
-        """
-        payload = encode_publish_envelope(message.SerializeToString())
-        if len(payload) > self.connection.max_payload:
-            await self.connection.payload_limit.refresh()  # the limit may have been raised
-        if len(payload) > self.connection.max_payload:
-            raise PublishRefusedError(
-                f"the message takes {len(payload)} bytes with its envelope, NATS accepts "
-                f"{self.connection.max_payload} (max_payload)"
-            )
-        left = trio.Event()
-        self._sending.add(left)
-        try:
-            self.copies.send()
-            await self.connection.send(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(payload), payload))
-            self.paths.mark_in_nats(subject)
-        finally:
-            self._sending.discard(left)
-            left.set()

@@ -6,7 +6,7 @@ Tests: tests/system/server/test_server_publish.py, tests/virtual/test_virtual_fo
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TypeAlias
 
@@ -77,8 +77,8 @@ async def wait_until(call: TaskCall, condition: Callable[[], bool]) -> None:
         responses.awaited = False
 
 
-async def wait_finished(part: Part | None) -> None:
-    while part is not None and not part.is_finished:  # noqa: ASYNC110
+async def wait_finished(parts: Collection[Part | None]) -> None:
+    while any(part and not part.is_finished for part in parts):  # noqa: ASYNC110
         await trio.sleep(PART_POLL_INTERVAL)
 
 

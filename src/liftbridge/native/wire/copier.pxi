@@ -1,0 +1,212 @@
+# Makes the NATS copies of the parts that a leader accepts, and holds those that probably have no receiver.
+#
+# A held part is not encoded. broker/partitions/nats/interest.py asks NATS who listens, and then has it dropped or sent.
+#
+# Invariants:
+# - The copies of a partition are queued in the order of their parts, so sending one first sends all held ones.
+# - Held parts count towards the server's budget for requests.
+#
+# Uses: reasons, request, read_cycle, direct, parts, pending_parts, routes, outgoing
+
+cdef enum:
+    SIZE_TOLERANCE = 64  # ack inboxes and sequence numbers grow longer over time
+    ACCEPTANCE_VALID_NS = 1000000000  # NATS does not announce changes of its permissions or limits
+    # A subject is busy with this much traffic in a period, where each message and each KiB counts as 1. Below that,
+    # the traces would cost more than the copies.
+    BUSY_TRAFFIC = 400
+    TRAFFIC_PERIOD_NS = 1000000000
+    MAX_QUIET_PERIODS = 3  # a single one may only be the end of a burst
+    MAX_HELD_COPY_BYTES = 33554432
+
+
+cdef class CopyHolder:
+    """The parts that all partitions of a server hold. Without a `budget`, they hold none."""
+
+    def __cinit__(self):
+        self.holding = {}
+
+    cdef inline int64_t max_size(self) noexcept:
+        return 0 if self.budget is None else min(<int64_t> MAX_HELD_COPY_BYTES, self.budget.max_held // 8)
+
+    cpdef bint is_urgent(self) noexcept:
+        """Return whether the held parts must be settled now, so that there is room for those that arrive meanwhile."""
+        return self.size > self.max_size() // 8
+
+    cpdef on_busy(self, PartitionCopier copier):
+        """Handle that a copier which may not hold is busy. This is called once a second at most."""
+
+    cpdef wake(self):
+        """Handle that a first part is held, or that `is_urgent` has become true."""
+
+    cdef int charge(self, int64_t size) except -1:
+        cdef bint was_empty = not self.size, was_urgent = self.is_urgent()
+        self.size += size
+        self.budget.held += size
+        if size < 0 and self.budget.has_waiters:
+            self.budget.serve_waiters()
+        elif was_empty or self.is_urgent() > was_urgent:
+            self.wake()
+        return 0
+
+
+@cython.final
+cdef class HeldPart:
+    cdef PartHeader header
+    cdef const uint8_t* body
+    cdef object owner  # of `body`
+
+
+@cython.final
+cdef class PartitionCopier:
+    """The copies of one partition during one leadership.
+
+    `mark` is the result of `copy_mark`, and `producer` is a random nonzero id with which it continues.
+    """
+
+    def __init__(self, NatsRepublishBuffer copies, CopyHolder holder not None, bytes mark not None, uint64_t producer):
+        assert len(mark) == MARKED_START, "a mark is the result of copy_mark"
+        self.copies = copies
+        self.holder = holder
+        self.held = []
+        memcpy(self.mark.start, <const char*> mark, MARKED_START)
+        self.mark.producer = producer
+        self.partition = int.from_bytes(mark[MARKED_START - 4 :], "little")
+
+    @property
+    def copy_subject(self) -> bytes:
+        return self.subject if self.route.marks is None else self.route.subject
+
+    cdef int use_route(self, StreamRoute route) except -1:
+        if route is not self.route:
+            self.send_held()
+            self.route = route
+            self.subject = route.subject_of(self.partition)
+        return 0
+
+    cdef int count(self, const PartHeader* header, int64_t now) except -1:
+        cdef bint was_busy
+        if not -ACCEPTANCE_VALID_NS <= now - self.copied_at <= ACCEPTANCE_VALID_NS:
+            self.accepted_generation = 0
+        self.copied_at = now
+        if not 0 <= now - self.period_start < TRAFFIC_PERIOD_NS:
+            self.quiet_periods += self.may_hold and self.traffic < BUSY_TRAFFIC
+            self.may_hold &= self.quiet_periods < MAX_QUIET_PERIODS
+            self.period_start = now
+            self.traffic = 0
+        was_busy = self.traffic >= BUSY_TRAFFIC
+        self.traffic += header.count + header.length // 1024
+        if self.traffic >= BUSY_TRAFFIC and not was_busy:
+            self.quiet_periods = 0
+            if not self.may_hold:
+                self.holder.on_busy(self)
+        return 0
+
+    # -- what NATS accepts
+
+    cdef bint is_accepted(self, const PartHeader* header, const uint8_t* body) except -1:
+        return (
+            not (self.copies.is_overdue() or self.copies.is_full())
+            and self.accepted_generation == self.copies.generation
+            and largest_envelope(header, body) <= self.accepted_size + SIZE_TOLERANCE
+        )
+
+    cdef int record_accepted(self, ReceivedPart part) except -1:
+        cdef const PartEntry* entry = <const PartEntry*> (<const uint8_t*> part.body + part.header.inbox_length)
+        cdef size_t limit = self.copies.upstream.max_message
+        cdef uint32_t index
+        if self.accepted_generation != self.copies.generation:
+            self.accepted_size = 0
+        for index in range(part.header.count):
+            if self.route.is_copied and entry.size and not part.outcomes[index].error:
+                if entry.size > limit:
+                    part.refuse(index, too_large_for_nats(entry.size, limit))
+                    self.copies.dropped -= min(self.copies.dropped, 1)  # subscribers miss no stored message
+                else:
+                    self.accepted_generation = self.copies.generation
+                    self.accepted_size = max(self.accepted_size, entry.size)
+            entry = next_entry(entry)
+        return 0
+
+    # -- holding and sending
+
+    cdef int add(self, ReceivedPart part, const uint8_t* body, owner, bint is_stored) except -1:
+        if (
+            self.may_hold and is_stored and self.holder.size + part.header.length <= self.holder.max_size()
+            # Only `queue` can tell whether a message near the limit has to be refused.
+            and self.accepted_size + SIZE_TOLERANCE + MARK_BYTES <= self.copies.upstream.max_message
+        ):
+            return self.hold(&part.header, body, owner)
+        self.send_held()
+        return self.queue(&part.header, body, part)
+
+    cdef int hold(self, const PartHeader* header, const uint8_t* body, owner) except -1:
+        cdef HeldPart held = HeldPart.__new__(HeldPart)
+        if owner is None:
+            owner = body[:header.length]
+            body = <const uint8_t*> PyBytes_AS_STRING(owner)
+        held.header = header[0]
+        held.body = body
+        held.owner = owner
+        self.held.append(held)
+        self.held_end += 1
+        self.holder.holding[self] = None
+        return self.holder.charge(held_size(held))
+
+    cdef list take_held(self, Py_ssize_t count):
+        cdef list taken = self.held[:count]
+        cdef int64_t size = 0
+        for held in taken:
+            size += held_size(<HeldPart> held)
+        del self.held[:count]
+        if not self.held:
+            del self.holder.holding[self]
+        self.holder.charge(-size)
+        return taken
+
+    def drop_held(self, uint64_t end) -> None:
+        """Drop the parts that were held when `held_end` was `end`, because nobody would receive their copies."""
+        cdef Py_ssize_t count = len(self.held) - <Py_ssize_t> (self.held_end - end)
+        if count > 0:
+            for held in self.take_held(count):
+                self.holder.saved += (<HeldPart> held).header.count
+
+    cpdef int send_held(self) except -1:
+        """Queue the copies of all held parts."""
+        if self.held:
+            for held in self.take_held(len(self.held)):
+                self.queue(&(<HeldPart> held).header, (<HeldPart> held).body, None)
+        return 0
+
+    cdef int queue(self, const PartHeader* header, const uint8_t* body, ReceivedPart part) except -1:
+        """Encode the copies of a part. `part` is None if it is too late to refuse a message."""
+        cdef const PartEntry* entry = <const PartEntry*> (body + header.inbox_length)
+        cdef size_t size, limit = self.copies.upstream.max_message
+        cdef DecodedRequest request
+        cdef EnvelopeLayout layout
+        cdef uint32_t index
+        for index in range(header.count):
+            if entry.size and decode_entry(self.route, self.subject, header, body, entry, &request, &layout):
+                size = measure_copy(&request, self.route, &layout, limit)
+                if size <= limit:
+                    self.mark.unconfirmed = self.copies.repeatable(self.copied_at)
+                    self.copies.added(put_copies(&self.copies.data, &request, self.route, &layout, &self.mark))
+                    self.mark.number += 1
+                elif part is None:
+                    self.copies.dropped += 1
+                else:
+                    part.refuse(index, too_large_for_nats(size, limit))
+            entry = next_entry(entry)
+        return self.copies.send_soon()
+
+
+cdef inline int64_t held_size(HeldPart held) noexcept:
+    return 1024 + held.header.length  # with the objects of the part
+
+
+cdef size_t largest_envelope(const PartHeader* header, const uint8_t* body) noexcept:
+    cdef const PartEntry* entry = <const PartEntry*> (body + header.inbox_length)
+    cdef size_t largest = 0
+    for _ in range(header.count):
+        largest = max(largest, entry.size)
+        entry = next_entry(entry)
+    return largest

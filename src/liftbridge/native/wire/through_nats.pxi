@@ -1,0 +1,51 @@
+# Publishes the messages that cannot take a lane: those of `PublishToSubject`, of load-balance groups, and for leaders of
+# older releases. acks.pxi receives their acks.
+#
+# They are never resent. Those that expect an ack still have parts, so that they are limited and time out alike.
+#
+# Uses: bytes, request, read_cycle, direct, parts, outgoing, lanes, responses, routing
+
+cdef inline bint goes_through_nats(const DecodedRequest* request, PublishLane lane) noexcept:
+    if request.inbox_length and not lane.table.carries_inboxes:
+        return True
+    return lane.via_nats and not request.key_partitions  # only a lane can keep the order of numbers that have gaps
+
+
+@cython.final
+cdef class NatsSender:
+    """The messages for NATS that a call has admitted since its last flush."""
+
+    def __init__(self, CallResponses responses, NatsRepublishBuffer copies, SendBuffer upstream):
+        self.responses = responses
+        self.copies = copies
+        self.upstream = upstream
+        self.filling = {}
+
+    def __dealloc__(self):
+        bytes_free(&self.commands)
+
+    cdef int send(
+        self, const DecodedRequest* request, PublishLane lane, const EnvelopeLayout* layout, bint is_awaited,
+    ) except -1:
+        cdef PartEntry entry = PartEntry(self.responses.unacked.next_number(), 0, 0, 0, layout.size, 0)
+        cdef PartHeader header = part_header(request, self.responses.kind, is_awaited)
+        cdef Part part = self.filling.get(lane)
+        put_commands(&self.commands, request, lane.route, layout)
+        lane.route.in_nats.add(lane.partition)
+        if not is_awaited:
+            return 0
+        if part is None or not may_continue(part, &header):
+            part = self.filling[lane] = lane.new_part(self.responses, &header, b"")
+            part.state = IN_NATS
+        self.responses.unacked.add(request, <void*> part, self.responses.batch)
+        part.unacked += 1
+        return part.add(&entry, request.start)
+
+    cdef int flush(self) except -1:
+        self.filling.clear()
+        if self.commands.length:
+            if self.copies is not None:
+                self.copies.send()  # they belong to earlier messages
+            self.upstream.send(self.commands.data, self.commands.length)
+            bytes_clear(&self.commands)
+        return 0
