@@ -150,7 +150,7 @@ PUBLISHING = _area(
         "",
         "only the ack of the named stream or its group counts; the original accepts any stream on the "
         "subject. The leader [stores the message itself, whatever NATS maps]"
-        "(../internals/data-path.md#copies-for-nats)",
+        "(../internals/data-path.md#copies-for-nats), and sends it on NATS only if somebody may listen",
     ),
     (
         "Asynchronous publish",
