@@ -10,6 +10,10 @@ def frame(message):
     return b"\0" + len(data).to_bytes(4, "big") + data
 
 
+def publish_envelope(message):
+    return b"\xb9\x0e\x43\xb4\x00\x08\x00\x00" + message
+
+
 def unframe(data, kind):
     messages = []
     while data:

@@ -92,6 +92,7 @@ class Server(wire.LaneSupervision):
         lane.writer = self.receiver if leader is self else wire.FrameWriter(send, self.read_cycle)
 
     def flush_nats(self, lane):
+        lane.begin_flush()
         self.flushing.append(lane)
 
 

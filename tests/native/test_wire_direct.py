@@ -164,11 +164,12 @@ def test_only_copies_that_were_held_before_a_trace_are_dropped(leader):
     assert (holder.saved, holder.size, holder.holding) == (2, 0, {})
 
 
-@pytest.mark.parametrize("cause", ["larger message", "end of the leadership"])
+@pytest.mark.parametrize("cause", ["message near the limit", "end of the leadership"])
 def test_held_copies_are_sent_first(leader, cause):
     leader.partition.intake.copier.may_hold = True
     leader.publish(b"a", b"b")
-    if cause == "larger message":
+    if cause == "message near the limit":
+        leader.server.nats.max_message = 1200
         assert values_in(leader.publish(bytes(1000))) == [b"a", b"b", bytes(1000)]
     else:
         leader.partition.intake.close()

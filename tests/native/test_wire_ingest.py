@@ -4,7 +4,7 @@ import itertools
 import uuid
 
 import pytest
-from callers import Caller, upstream
+from callers import Caller, publish_envelope, upstream
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from rounds import soak
@@ -21,7 +21,6 @@ from liftbridge.native._wire import (
     RouteTable,
     StreamRoute,
     decode_ack_envelope,
-    encode_publish_envelope,
     message_prefix,
 )
 from liftbridge.proto import api_pb2
@@ -119,7 +118,7 @@ def msg(payload, subject=b"foo", reply=b"", sid=1):
 
 
 def envelope(**fields):
-    return encode_publish_envelope(api_pb2.Message(**fields).SerializeToString())
+    return publish_envelope(api_pb2.Message(**fields).SerializeToString())
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ from collections import Counter, deque
 from types import SimpleNamespace
 
 import pytest
+from callers import publish_envelope
 from harness import run_command
 from test_wire_ingest import Receiver
 
@@ -19,7 +20,6 @@ from liftbridge.native._wire import (
     StandbyBuffer,
     StandbyMemory,
     StandbyMode,
-    encode_publish_envelope,
 )
 from liftbridge.net.sockets import ReadCycle, SendBuffer
 from liftbridge.proto import api_pb2
@@ -194,7 +194,7 @@ def test_duplicate_does_not_leave_a_stale_value(pair):
 )
 def test_envelopes_are_held_only_if_no_publisher_would_retry(pair, fields, is_held):
     message = api_pb2.Message(key=b"k", headers={"h": b"1"}, **fields)
-    pair.hear(envelope := encode_publish_envelope(message.SerializeToString()))
+    pair.hear(envelope := publish_envelope(message.SerializeToString()))
     assert pair.held == [envelope] * is_held
     pair.replicate(envelope)
     pair.buffer.release(1)
@@ -225,7 +225,7 @@ def share_subjects(pair, *, has_rival=False):
 def test_envelopes_are_held_if_another_stream_acks_them(pair, fields, has_rival, is_held):
     share_subjects(pair, has_rival=has_rival)
     message = api_pb2.Message(key=b"k", headers={"h": b"1"}, **fields)
-    pair.hear(envelope := encode_publish_envelope(message.SerializeToString()))
+    pair.hear(envelope := publish_envelope(message.SerializeToString()))
     assert pair.held == [envelope] * is_held
     pair.replicate(envelope)
     pair.buffer.release(pair.leader.log.next_offset)
@@ -233,7 +233,7 @@ def test_envelopes_are_held_if_another_stream_acks_them(pair, fields, has_rival,
 
 
 def with_inbox(inbox):
-    return encode_publish_envelope(api_pb2.Message(value=b"v", ackInbox=inbox, offset=5).SerializeToString())
+    return publish_envelope(api_pb2.Message(value=b"v", ackInbox=inbox, offset=5).SerializeToString())
 
 
 def set_awaited(sink, rule, is_awaited):
@@ -283,7 +283,7 @@ def test_awaited_message_matches_no_other_one_with_the_same_content(pair, held, 
 def test_resent_copy_is_forgotten_when_its_original_is_committed(pair):
     share_subjects(pair)
     message = api_pb2.Message(value=b"v", stream="other", ackInbox="a", producer=7)
-    pair.hear(envelope := encode_publish_envelope(message.SerializeToString()), envelope)
+    pair.hear(envelope := publish_envelope(message.SerializeToString()), envelope)
     pair.replicate(envelope)
     assert pair.held == [envelope]
     pair.buffer.forget_duplicates(pair.known, 0)
@@ -323,7 +323,7 @@ def test_router_gives_each_message_to_the_partition_of_its_key():
     parser.attach(1, router)
     keys = [b"a.%d" % number for number in range(2000)]
     parser.feed(b"".join(b"MSG %s.x 1 0\r\n\r\n" % key for key in (*keys, b"private.1")))
-    parser.feed(delivered(encode_publish_envelope(api_pb2.Message(key=keys[0]).SerializeToString())))
+    parser.feed(delivered(publish_envelope(api_pb2.Message(key=keys[0]).SerializeToString())))
     parser.dispatch_messages(0)
     expected = Counter(partition_of_key(key, 300) for key in (*keys, keys[0]))
     assert [len(sink.take()) for sink in sinks] == [expected[number] for number in range(299)]
@@ -367,7 +367,7 @@ def test_awaited_messages_take_their_places_among_those_of_a_listener(pair, kind
     heard = [b"%d" % chance.randrange(kinds) for _ in range(30)]
     for number in range(5):
         message = api_pb2.Message(value=b"%d" % number, ackInbox="inbox")
-        heard.insert(chance.randrange(len(heard)), encode_publish_envelope(message.SerializeToString()))
+        heard.insert(chance.randrange(len(heard)), publish_envelope(message.SerializeToString()))
     buffer = pair.buffer
     buffer.mode = StandbyMode.STANDBY_HOLD_ALL
     pair.hear(*heard)
@@ -384,3 +384,15 @@ def test_message_that_arrives_during_a_fetch_is_not_taken_for_an_equal_older_one
     assert without_newer([(2, 10), (3, 12), (2, 13)], recovered) == [(2, 10), (3, 12)]
     from_another_nats_server = [(1, 10), (3, 11), (2, 12)]
     assert without_newer(from_another_nats_server, recovered) == from_another_nats_server
+
+
+def test_messages_of_mixed_sizes_stay_intact_and_within_the_limit(tmp_path):
+    pair, chance = Pair(tmp_path), random.Random(1)
+    pair.use(memory := StandbyMemory(1 << 20))
+    heard = [b"%0*d" % (chance.choice((5, 5, 5, 100, 3000, 20_000)), number) for number in range(2000)]
+    for value in heard:
+        pair.hear(value)
+        assert pair.buffer.size == memory.used <= memory.limit
+    assert pair.buffer.evicted
+    assert pair.buffer.take(pair.buffer.position, 1 << 30) == delivered(*heard[pair.buffer.evicted :])
+    assert memory.used == 0

@@ -17,7 +17,7 @@ PUBLISH_LANES = (
                 "broker/partitions/nats/interest.py",
                 "        receivers = await self._tracer",
                 "        for copier, _, held_end in questions:\n"
-                "            copier.drop_held(held_end)\n"
+                "            copier.drop_held(held_end)\n"  # the previous trace has shown nobody
                 "        receivers = await self._tracer",
             )
         ],

@@ -1,16 +1,15 @@
 """Publishing through a server that does not lead: each request is answered, and stored once and in order."""
 
-from contextlib import asynccontextmanager
-from functools import partial
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
 from batch_calls import BY_KEY, results
-from virtual_cluster.calls import all_messages, all_values, create, poll_for, refused, rpc, send
+from virtual_cluster.calls import all_messages, all_values, create, isr, poll_for, refused, rpc, send
 from virtual_cluster.disk import LOGS
 from virtual_cluster.nats_client import nats_subscriber
+from virtual_cluster.raw_rpc import CallEndedError, open_call
 from virtual_cluster.raw_rpc import call as call_without_deadline
-from virtual_cluster.raw_rpc import open_call
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, form_quiet, start, stop, wait_isr, wait_log
 from virtual_cluster.steps import STREAM, elect, move, within
@@ -113,24 +112,84 @@ async def test_killed_leader_loses_and_reorders_nothing_with_two_streams_on_a_su
     await poll_for(values(0, 9), lambda: all_values("s3", "twin"))
 
 
-@pytest.mark.parametrize("calls", ["one", "one after the other"])
-@scenario
-async def test_streams_with_identical_subjects_store_a_publishers_messages_in_its_order(cluster, calls):
+async def prepare_twins(cluster, nats="one"):
+    """Create two streams on one subject, which s2 and s1 lead."""
+    if nats == "three":
+        cluster.nats_cluster.grow()
     await prepare(cluster)
     await create("s1", "twin", subject=STREAM, replicationFactor=3)
     async with cluster.client() as client:
         await elect(client, "s1", "twin")
-    requests = [{"stream": world.choices.choice((STREAM, "twin")), "value": each} for each in values(0, 2)]
-    if calls == "one":
-        async with open_call("s3", "PublishAsync", **requests[0]) as call:
-            for request in requests[1:]:
-                await call.send(**request)
-            assert not any([(await call.receive()).HasField("asyncError") for _ in requests])
-    else:
-        for request in requests:
-            await send(world.choices.choice(cluster.names), **request)
-    for stream in STREAM, "twin":
-        await poll_for(values(0, 2), partial(all_values, "s3", stream))
+    await trio.sleep(20 if nats == "three" else 0)  # until each server uses its own NATS server
+
+
+async def pipeline(requests):
+    async with open_call("s3", "PublishAsync", **requests[0]) as call:
+        for request in requests[1:]:
+            await call.send(**request)
+            await trio.sleep(world.choices.choice((0, 0, 0.003)))
+        assert not any([(await call.receive()).HasField("asyncError") for _ in requests])
+
+
+def to_either_twin(chosen_values):
+    return [{"stream": world.choices.choice((STREAM, "twin")), "value": each} for each in chosen_values]
+
+
+@pytest.mark.parametrize("nats", ["one", "three"])
+@scenario
+async def test_streams_with_identical_subjects_store_messages_in_the_same_order(cluster, nats):
+    await prepare_twins(cluster, nats)
+    for request in to_either_twin(values(0, 1)):
+        await send(world.choices.choice(cluster.names), **request)
+    async with trio.open_nursery() as publishers:
+        for index in 1, 2, 3:
+            publishers.start_soon(pipeline, to_either_twin(values(index, index + 1)))
+    await trio.sleep(0.1)
+    stored = await all_values("s3")
+    assert await all_values("s3", "twin") == stored and stored[:SIZE] == values(0, 1)
+    for sent in values(1, 2), values(2, 3), values(3, 4):
+        assert [each for each in stored if each in sent] == sent
+
+
+@scenario
+async def test_stream_without_a_leader_delays_its_twin_only_once(cluster):
+    await prepare(cluster, "s2")
+    await create("s1", "twin", subject=STREAM, replicationFactor=3)
+    await send("s3", b"first")
+    cluster.kill("s2")
+    await trio.sleep(5)
+    async with open_call("s3", "PublishAsync", stream=STREAM, ackPolicy="NONE") as call:
+        with within(2, "the twin acks"):
+            for value in values(0, 1):
+                await call.send(stream=STREAM, ackPolicy="NONE")
+                await send("s3", value, "twin")
+
+
+@pytest.mark.parametrize("change", ["transfer", "cut off"])
+@scenario
+async def test_activity_events_ascend_across_a_change_of_their_leader(cluster, change):
+    async def create_streams():
+        for number in range(12):
+            with trio.move_on_after(1), suppress(CallEndedError):
+                await create("s1", f"new{number}")
+            await trio.sleep(0.05)
+
+    await form_quiet(cluster, {"activity.stream.enabled": True})
+    await poll_for({"s1", "s2", "s3"}, lambda: isr("s1", "__activity"), 120)
+    async with cluster.client("s1") as client, trio.open_nursery() as tasks:
+        await elect(client, "s2", "__activity")
+        tasks.start_soon(create_streams)
+        await trio.sleep(0.2)
+        if change == "transfer":
+            await elect(client, "s3", "__activity")
+        else:
+            cluster.cut_off("s2", keep_nats=True)
+            await trio.sleep(3.5)
+            cluster.network.heal("s2")
+    await trio.sleep(15)
+    events = map(api_pb2.ActivityStreamEvent.FromString, await all_values("s1", "__activity"))
+    ids = [event.id for event in events]
+    assert len(ids) > 6 and ids == sorted(set(ids))
 
 
 @pytest.mark.parametrize("has_deadline", [True, False])

@@ -239,9 +239,21 @@ def test_jetstream_gets_all_later_messages(tmp_path):
 
 
 def test_mapping_of_a_share_gets_its_share(tmp_path):
-    with loaded(tmp_path, ["mappings { s: [{destination: t, weight: 10%}] }"]) as (load, _, _):
+    with (
+        loaded(tmp_path, ["mappings { s: [{destination: t, weight: 10%}] }"]) as (load, servers, _),
+        closing(Connection(servers[0])) as subscriber,
+    ):
         load.wait_traced()
+        subscriber.send(b"SUB t 1\r\n")
+        numbers = [number_in(subscriber.receive()) for _ in range(2000)]
+        assert numbers == sorted(numbers) and numbers[-1] - numbers[0] < 15 * len(numbers)
         assert not load.saved
+
+
+def test_nats_without_headers_gets_no_probe(tmp_path):
+    with loaded(tmp_path, ["no_header_support: true"]) as (load, _, _):
+        load.wait_traced()
+        assert not load.saved and "lost the connection" not in load.server.log
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,6 @@ from waiting import TIMEOUT
 from liftbridge.broker.forwarding.older_leaders import as_batches
 from liftbridge.client import sync
 from liftbridge.log import BatchBuilder, Log, LogOptions
-from liftbridge.native._wire import encode_publish_envelope
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.names import ADDED_HEADERS
@@ -98,7 +97,7 @@ def test_malformed_header_ends_only_its_call(server):
     with refused(grpc.StatusCode.INTERNAL):
         api.channel.unary_unary("/proto.API/Publish")(request, timeout=TIMEOUT)
     publish(api, name, b"good")
-    payload = encode_publish_envelope(field(9, OVERLONG_TAG))
+    payload = b"\xb9\x0e\x43\xb4\x00\x08\x00\x00" + field(9, OVERLONG_TAG)
     with NatsClient(server.nats_url) as nats:
         nats.publish(name, payload)
     with Worker(api, name) as worker:

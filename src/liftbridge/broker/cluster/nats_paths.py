@@ -21,6 +21,7 @@ import logging
 import math
 import secrets
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -31,7 +32,7 @@ from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import BYTES, NOTHING, TEXT, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.nats_gaps import Gap
 from liftbridge.native._wire import MessageCollectingSink
-from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 
 NATS_PATH = PeerRequest("nats.path", BYTES, TEXT)
 DRAIN = PeerRequest("standby.drain", NOTHING, NOTHING)
@@ -136,6 +137,14 @@ class NatsRouteMonitor:
     async def drain_at(self, broker: str) -> None:
         """Wait until a server has received the messages that are on their way to it."""
         await self._requests.ask(broker, DRAIN, None, self._drain_timeout)
+
+    async def wait_received(self) -> None:
+        """Wait until this server has what the others have published so far, with probes only if needed."""
+        own = self._receives.server_name
+        if self._receives.cluster_name != own or any(each.server != own for each in self._paths.values()):
+            await self.drain.ask()
+        with suppress(NatsUnavailableError):
+            await self._receives.flush()
 
     async def wait_subscriptions_routed(self) -> None:
         """Wait until the NATS servers of all servers know the subscriptions that have been confirmed.

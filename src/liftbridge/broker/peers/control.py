@@ -139,11 +139,14 @@ class PeerControlLink(PeerLink):
                 self._answers = None
 
     def _send_soon(self) -> None:
-        if not self.read_cycle.before_end(self._on_sent):
+        if not self.read_cycle.before_end(self._send_pieces):
             with self.read_cycle:
-                self._on_sent()
+                self._send_pieces()
 
     def _on_sent(self) -> None:
+        self._send_pieces()
+
+    def _send_pieces(self) -> None:
         # Pieces stay in their queues while the connection is full, so that urgent ones can overtake them.
         while not self.output.queue and (piece := self._out.take()):
             self.output.add_message(piece)

@@ -49,7 +49,7 @@ LINK_WAIT_TIMEOUT = 1.0
 MAX_PIECE = 64 * KIB
 """Control messages are split into pieces of this size, so that more urgent ones can be sent in between."""
 MAX_INLINE_WORK = 1024
-"""How many batches, reports or control messages a link handles before other tasks run."""
+"""How many batches or reports a link handles before other tasks run. A control message counts as several."""
 MAX_RAFT_BYTES = 64 * MIB
 """The maximum size of a Raft message, as in `raft.codec`."""
 MAX_REQUEST_BYTES = 36 * MIB

@@ -5,6 +5,6 @@ together. The messages never reach Python: `native/wire/lanes.pxi` sends them, a
 
 `supervisor.py` tells the lanes where their leaders are and when to retry, and `transport.py` connects them to
 other servers. `admission.py` queues the calls whose lane is full, and `producers.py` looks up which messages
-of a producer are already stored. `waits.py` waits for whatever stops a call, and `own_messages.py` publishes
-to the internal streams.
+of a producer are already stored. `waits.py` waits for whatever stops a call, `overtaking.py` keeps the order
+with messages in NATS, and `own_messages.py` publishes to the internal streams.
 """

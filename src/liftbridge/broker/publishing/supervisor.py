@@ -14,19 +14,17 @@ from __future__ import annotations
 import logging
 import time
 import uuid
-from contextlib import suppress
 from functools import partial
 
 import trio
 
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.publishing.overtaking import NatsFlusher
 from liftbridge.broker.publishing.transport import PartTransport
-from liftbridge.broker.requests import NOTHING, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import (
     COMPRESSED_FRAMES_LEVEL,
@@ -37,14 +35,12 @@ from liftbridge.core.metadata.features import (
     supported_level,
 )
 from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.native._wire import TARGET_DELAY, FrameWriter, LaneSupervision, PartReceiver, PublishLane
-from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import contained, run_contained
 
-FLUSH_INGEST = PeerRequest("publish.flush", NOTHING, NOTHING)
-FLUSH_TIMEOUT = 5.0
 RETRY_DELAY = 0.02
 # The delay grows with the number of stalled lanes, so that a server that is taking over thousands of
 # partitions is not kept busy declining retries.
@@ -68,10 +64,9 @@ class LaneSupervisor(LaneSupervision):
         cluster = services[ClusterService].cluster
         self._own = controller.broker
         self._state = controller.state
-        self._requests = cluster.requests
         self._timeouts = cluster.timeouts
         self._fitness = services[FitnessService]
-        self._ingest = services[ConnectionService].streams
+        self._flusher = NatsFlusher(services)
         self._streams = services[PartitionService].streams
         self._publisher = services[PartitionService].publisher
         self._read_cycle = services.read_cycle
@@ -89,7 +84,6 @@ class LaneSupervisor(LaneSupervision):
         self._transport = PartTransport(
             lanes, self._receiver, cluster.peers, cluster.requests, tasks, self._on_change
         )
-        cluster.requests.serve(FLUSH_INGEST, self._flush_ingest)
         controller.subscribe(lambda *_: self._on_change(), self._on_change)
         self._on_change()
 
@@ -120,6 +114,8 @@ class LaneSupervisor(LaneSupervision):
             partition = stream.partitions[lane.partition]
             # A server that is shutting down still leads the partitions that no other server can take over.
             leader = partition.leader or (self._own if lane.partition in lane.route.intakes else "")
+            if stream.name == ACTIVITY_STREAM and leader != self._own:
+                leader = ""  # a resent event could follow newer ones of the next leader
             lane.via_nats = not self._is_enabled or bool(stream.group)
             lane.twins = self._publisher.paths.twins(stream, lane.partition)
             lane.is_numbered = partition.replicas != (self._own,)
@@ -252,6 +248,8 @@ class LaneSupervisor(LaneSupervision):
             lane.refuse_as_readonly()
         elif stream.partitions[lane.partition].paused and not lane.is_preparing:
             lane.fail_queued("the partition was paused")
+        elif stream.name == ACTIVITY_STREAM and not lane.leader:
+            lane.fail_queued("the next leader publishes the events that its log lacks")
         elif not self._is_enabled and lane.leader != self._own:
             lane.fail_queued("a server of the cluster was rolled back")
         elif lane.leader and lane.writer is None:
@@ -279,20 +277,5 @@ class LaneSupervisor(LaneSupervision):
             self._reported_drops += count
             logger.warning("%d messages that were published without acks may not be stored", count)
 
-    # -- messages that are still in NATS
-
     def flush_nats(self, lane: PublishLane) -> None:
-        """Let a lane continue once its leader has received the earlier messages that are in NATS."""
-        self._tasks.start_soon(run_contained, "publish", partial(self._flush_nats, lane))
-
-    async def _flush_nats(self, lane: PublishLane) -> None:
-        try:
-            with trio.move_on_after(FLUSH_TIMEOUT), suppress(NatsUnavailableError):
-                await self._publisher.published()
-                await self._requests.ask(lane.leader, FLUSH_INGEST, None)
-        finally:
-            lane.end_flush()
-
-    async def _flush_ingest(self, _: None) -> None:
-        with suppress(NatsUnavailableError):
-            await self._ingest.flush()
+        self._tasks.start_soon(run_contained, "publish", partial(self._flusher.flush, lane))

@@ -33,17 +33,17 @@ cdef class PartitionCopier:
     cdef int quiet_periods
 
     cdef int use_route(self, StreamRoute route) except -1
-    # Note the arrival of a part. Call this before `is_accepted` and `add`.
-    cdef int count(self, const PartHeader* header, int64_t now) except -1
+    # Note the arrival of a part. Call this before the other methods.
+    cdef int record_traffic(self, const PartHeader* header, int64_t now) except -1
     # Return whether NATS keeps up, and has just accepted a copy that is as large as any of this part.
     cdef bint is_accepted(self, const PartHeader* header, const uint8_t* body) except -1
     # Record that NATS has a part's copies, and refuse those for which it has lowered its limit meanwhile.
     cdef int record_accepted(self, ReceivedPart part) except -1
-    # Queue the copies of a part, or hold them if it `is_stored` without waiting. `owner`, if any, keeps `body` alive.
-    cdef int add(self, ReceivedPart part, const uint8_t* body, owner, bint is_stored) except -1
+    # Hold the copies of a part, or return False if they have to be sent. `owner`, if any, keeps `body` alive.
+    cdef bint hold(self, const PartHeader* header, const uint8_t* body, owner) except -1
+    cdef int send(self, ReceivedPart part, const uint8_t* body) except -1
     cpdef int send_held(self) except -1
 
     # Internal to this part:
-    cdef int hold(self, const PartHeader* header, const uint8_t* body, owner) except -1
     cdef list take_held(self, Py_ssize_t count)
     cdef int queue(self, const PartHeader* header, const uint8_t* body, ReceivedPart part) except -1

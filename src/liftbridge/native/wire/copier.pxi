@@ -17,6 +17,9 @@ cdef enum:
     TRAFFIC_PERIOD_NS = 1000000000
     MAX_QUIET_PERIODS = 3  # a single one may only be the end of a burst
     MAX_HELD_COPY_BYTES = 33554432
+    MAX_COPY_OVERHEAD = 256  # by which a copy may exceed its envelope
+
+cdef int64_t MAX_IDLE_NS = 10000000000  # after which the last trace is too old to justify holding
 
 
 cdef class CopyHolder:
@@ -83,10 +86,11 @@ cdef class PartitionCopier:
             self.subject = route.subject_of(self.partition)
         return 0
 
-    cdef int count(self, const PartHeader* header, int64_t now) except -1:
+    cdef int record_traffic(self, const PartHeader* header, int64_t now) except -1:
         cdef bint was_busy
         if not -ACCEPTANCE_VALID_NS <= now - self.copied_at <= ACCEPTANCE_VALID_NS:
             self.accepted_generation = 0
+            self.may_hold &= 0 <= now - self.copied_at <= MAX_IDLE_NS
         self.copied_at = now
         if not 0 <= now - self.period_start < TRAFFIC_PERIOD_NS:
             self.quiet_periods += self.may_hold and self.traffic < BUSY_TRAFFIC
@@ -129,18 +133,17 @@ cdef class PartitionCopier:
 
     # -- holding and sending
 
-    cdef int add(self, ReceivedPart part, const uint8_t* body, owner, bint is_stored) except -1:
-        if (
-            self.may_hold and is_stored and self.holder.size + part.header.length <= self.holder.max_size()
-            # Only `queue` can tell whether a message near the limit has to be refused.
-            and self.accepted_size + SIZE_TOLERANCE + MARK_BYTES <= self.copies.upstream.max_message
-        ):
-            return self.hold(&part.header, body, owner)
+    cdef int send(self, ReceivedPart part, const uint8_t* body) except -1:
         self.send_held()
         return self.queue(&part.header, body, part)
 
-    cdef int hold(self, const PartHeader* header, const uint8_t* body, owner) except -1:
-        cdef HeldPart held = HeldPart.__new__(HeldPart)
+    cdef bint hold(self, const PartHeader* header, const uint8_t* body, owner) except -1:
+        cdef HeldPart held
+        if not self.may_hold or self.holder.size + header.length > self.holder.max_size():
+            return False
+        if largest_envelope(header, body) + MAX_COPY_OVERHEAD > self.copies.upstream.max_message:
+            return False  # only `queue` can tell whether the message has to be refused
+        held = HeldPart.__new__(HeldPart)
         if owner is None:
             owner = body[:header.length]
             body = <const uint8_t*> PyBytes_AS_STRING(owner)
@@ -150,7 +153,8 @@ cdef class PartitionCopier:
         self.held.append(held)
         self.held_end += 1
         self.holder.holding[self] = None
-        return self.holder.charge(held_size(held))
+        self.holder.charge(held_size(held))
+        return True
 
     cdef list take_held(self, Py_ssize_t count):
         cdef list taken = self.held[:count]

@@ -208,11 +208,6 @@ def decode_ack_envelope(data: bytes):
     return PyBytes_FromStringAndSize(<char*> payload, start + len(data) - payload)
 
 
-def encode_publish_envelope(message: bytes) -> bytes:
-    """Return a publish envelope (type 0, no CRC) with a serialized `Message`."""
-    return b"\xb9\x0e\x43\xb4\x00\x08\x00\x00" + message
-
-
 cdef void get_numbered(const ProtoField* field, ProducerNumber* numbered) noexcept nogil:
     if field.number == MESSAGE_PRODUCER_FIELD and field.wire == 1:
         memcpy(&numbered.producer, field.data, 8)

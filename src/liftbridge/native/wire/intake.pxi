@@ -105,6 +105,7 @@ cdef class PartitionIntake:
     def refuse_subject(self, str cause) -> None:
         """Refuse the parts that wait for NATS, because it does not permit their subject."""
         self.copier.accepted_generation = 0
+        self.copier.may_hold = False
         self.pending.break_chains(PART_REFUSED, encode_error(ERROR_INTERNAL, b"INTERNAL", cause.encode()))
 
     cdef int accept(
@@ -125,9 +126,10 @@ cdef class PartitionIntake:
         if route.is_copied:
             if self.copies.is_overdue() and self.copies.is_full():
                 return part.fail(PART_DECLINED, NATS_STALLED)
-            self.copier.count(header, now)
-            must_wait |= not self.may_store_first(header, body)
-            self.copier.add(part, body, owner, not must_wait)
+            self.copier.record_traffic(header, now)
+            if self.has_other_recorders or not self.copier.hold(header, body, owner):
+                must_wait |= not self.may_store_first(header, body)
+                self.copier.send(part, body)
         self.pending.last_tickets[header.sender] = header.ticket
         if not must_wait:
             return self.store(part, body, now, owner is not None and is_unary(<PublishCallKind> header.kind))

@@ -43,7 +43,9 @@ cdef class Part:
     cdef LaneShare share
     cdef PartOwner owner
     cdef int64_t cost
+    cdef uint64_t serial  # its position among all parts of the server
     cdef double created
+    cdef double released  # when it has stopped waiting BEHIND_NATS, or `created`
     cdef uint64_t lane_number  # `lane.next_number` at its creation
     cdef PartState state
     cdef uint32_t unacked  # while it is IN_NATS
@@ -64,7 +66,7 @@ cdef class PublishLane:
     cdef LaneTable table
     cdef readonly StreamRoute route
     cdef readonly int partition
-    cdef bytes subject
+    cdef readonly bytes subject
     cdef uint64_t version  # of the table, for which the next five are valid
     cdef public str leader
     cdef public FrameWriter writer
@@ -94,6 +96,8 @@ cdef class PublishLane:
 
     # Internal to this part:
     cdef inline PartState first_state(self) except *
+    cdef list working_twins(self)
+    cdef Part oldest_part(self)
     cdef int send_up_to(self, FrameWriter writer, int64_t cost) except -1
     cdef int take_back(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1
     cdef int fail_all_queued(self, bytes error) except -1
@@ -108,7 +112,7 @@ cdef class LaneTable:
     cdef public uint64_t version
     cdef dict parts  # the unfinished ones as keys, the oldest first
     cdef dict tickets  # the parts in flight
-    cdef uint64_t last_ticket
+    cdef uint64_t last_ticket, last_serial
     cdef readonly dict stalled  # the lanes that wait for `PublishLane.retry`, as keys
     cdef public bint is_watched  # whether the supervisor calls `expire` regularly
     cdef readonly ShareTable shares

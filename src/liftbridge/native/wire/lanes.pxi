@@ -19,6 +19,7 @@ cdef enum:
     FIRST_ALLOWANCE = 65536
     MAX_TRANSIT_MS = 30000  # the longest that a part is assumed to be on its way
 
+cdef double STUCK_SECONDS = 1.0  # after which the twins of a lane stop waiting for it
 cdef int64_t ANY_COST = <int64_t> 1 << 60
 cdef bytes CALL_ENDED = temporary_error("the call has ended")
 
@@ -166,7 +167,8 @@ cdef class PublishLane:
         part.lane = self
         part.share = self.share_for(header.is_awaited, header.policy)
         part.owner = owner
-        part.created = time.monotonic()
+        part.serial = self.table.last_serial = self.table.last_serial + 1
+        part.created = part.released = time.monotonic()
         part.lane_number = self.next_number
         memcpy(part.header.stream_id, <const char*> self.route.stream_id, 16)
         part.header.sender = self.sender
@@ -198,7 +200,7 @@ cdef class PublishLane:
         return self.commit_share if is_awaited and policy == POLICY_ALL else self.share
 
     cpdef Part last_unordered_part(self, PartOwner owner):
-        """Return the last part that a message of `owner` must not overtake on another route, or None."""
+        """Return the last part that a message of `owner` must not overtake through NATS, or None."""
         cdef Part part
         if self.sent or self.queued:
             for parts in (self.queued, self.sent.values()):
@@ -239,10 +241,6 @@ cdef class PublishLane:
             if writer is None:
                 break
             if part.state == BEHIND_NATS:
-                self.route.in_nats.discard(self.partition)
-                for part in self.queued:
-                    if part.state == BEHIND_NATS:
-                        part.state = QUEUED
                 self.is_flushing = True
                 self.table.supervisor.flush_nats(self)
                 break
@@ -260,6 +258,56 @@ cdef class PublishLane:
                 self.table.resent += part.header.count
             writer.add_part(&part.header, part.body.data, part)
         return 0
+
+    # -- waiting for other routes (broker/publishing/overtaking.py)
+
+    cdef Part oldest_part(self):
+        return next(iter(self.sent.values() or self.queued), None)
+
+    cdef list working_twins(self):
+        """Return the lanes of the twins that have parts, unless they are stuck."""
+        cdef PublishLane twin
+        cdef Part oldest
+        cdef list found = []
+        for route, partition in self.twins or ():
+            twin = (<StreamRoute> route).lanes.get(partition)
+            if twin is not None and (oldest := twin.oldest_part()) is not None:
+                awaits_turn = oldest.state == BEHIND_NATS and twin not in self.table.stalled
+                if awaits_turn or time.monotonic() < oldest.released + STUCK_SECONDS:
+                    found.append(twin)
+        return found
+
+    def is_twin_sending(self) -> bool:
+        return any([(<PublishLane> twin).oldest_part().state != BEHIND_NATS for twin in self.working_twins()])
+
+    def begin_flush(self) -> bool:
+        """Choose the parts that `end_flush` sends, and return whether there are any.
+
+        They end before the first that would overtake a twin's part of the same call, or one that expects no ack.
+        """
+        cdef Part part, other
+        cdef list twins = self.working_twins()
+        cdef uint64_t end = self.table.last_serial + 1
+        cdef bint has_released = False
+        for twin in twins:
+            for other in (<PublishLane> twin).queued:
+                if not other.header.is_awaited:
+                    end = min(end, other.serial)
+                    break
+        for part in self.queued:
+            if part.state != BEHIND_NATS:
+                continue
+            for twin in twins:
+                if (other := next(iter(part.owner.parts.get(twin, ())), None)) is not None:
+                    end = min(end, other.serial)
+            if part.serial > end:
+                break
+            part.state = QUEUED
+            part.released = time.monotonic()
+            has_released = True
+        if has_released:
+            self.route.in_nats.discard(self.partition)
+        return has_released
 
     def end_flush(self) -> None:
         """Continue, because the messages that went through NATS have reached the leader."""

@@ -7,7 +7,7 @@ cpdef enum PublishWaitReason:
     PRODUCER_UNPLACED  # see `PublishCall.place_producer`
     ACK_INBOX_UNCHECKED
     PAYLOAD_LIMIT  # NATS may have raised its limit
-    LANE_NOT_EMPTY  # the message would overtake earlier ones that take another route to the same subject
+    LANE_NOT_EMPTY  # the message goes through NATS, and would overtake earlier ones
     QUOTA_EXCEEDED
 
 
@@ -49,7 +49,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int publish_batch(self, DecodedRequest* common, size_t count, tuple failure) except -1
     cdef int publish(self, DecodedRequest* request, object found, tuple failure) except -1
     cdef int publish_valid(self, DecodedRequest* request, CallStream stream, tuple failure) except -1
-    cdef list overtaken_parts(self, PublishLane lane, bint via_nats)
+    cdef list overtaken_parts(self, PublishLane lane)
     cdef int wait_or_fail(self, DecodedRequest* request, PublishWaitReason obstacle, tuple failure) except -1
     cdef int refuse_if_current(self, DecodedRequest* request, CallStream stream, bytes error, tuple failure) except -1
     cdef object find(self, DecodedRequest* request)

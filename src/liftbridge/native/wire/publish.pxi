@@ -288,8 +288,8 @@ cdef class PublishCall(InlineRequestHandler):
         if not self.routing.lanes.shares.admits(lane.share_for(is_awaited, request.policy), self.skips_windows):
             self.obstacle_detail = lane, lane.share_for(is_awaited, request.policy), self.request_cost
             return self.wait_or_fail(request, WINDOW_FULL, failure)
-        if (via_nats or (lane.twins and lane.filling is None)) and not self.lane_awaited:
-            self.obstacle_detail = self.overtaken_parts(lane, via_nats)
+        if via_nats and not self.lane_awaited:
+            self.obstacle_detail = self.overtaken_parts(lane)
             if self.obstacle_detail:
                 return LANE_NOT_EMPTY
         if self.meter is not None and not self.meter.charge(
@@ -307,9 +307,9 @@ cdef class PublishCall(InlineRequestHandler):
             self.routing.send(request, lane, &layout, is_awaited)
         return NO_OBSTACLE
 
-    cdef list overtaken_parts(self, PublishLane lane, bint via_nats):
-        """Return the parts that a message for `lane` has to wait for, because it would take another route."""
-        cdef list parts = [lane.last_unordered_part(self.responses) if via_nats else None]
+    cdef list overtaken_parts(self, PublishLane lane):
+        """Return the parts that a message has to wait for before it goes through NATS."""
+        cdef list parts = [lane.last_unordered_part(self.responses)]
         for route, partition in lane.twins or ():
             if (twin := (<StreamRoute> route).lanes.get(partition)) is not None:
                 parts.append((<PublishLane> twin).last_unordered_part(self.responses))

@@ -86,7 +86,7 @@ cdef class CallRouting:
         if request.inbox_length or (is_unary(self.responses.kind) and not is_awaited):
             layout.inbox = request.inbox
             layout.inbox_length = request.inbox_length
-            self.responses.has_own_inbox = True
+            self.responses.has_own_inbox = request.inbox_length > 0
         elif is_awaited:
             layout.number = self.responses.unacked.next_number()
         return measure_envelope(request, stream.route, layout)
@@ -126,8 +126,12 @@ cdef class CallRouting:
             header.producer = lane.sender
         if part is None:
             self.filled.append(lane)
-        # A part is answered as a whole, but the ack of a single message must not wait for a later batch's timer.
-        elif may_continue(part, &header) and not (self.lanes.batches_linger and self.responses.kind == STREAM_CALL):
+        elif (
+            may_continue(part, &header)
+            # A part is answered as a whole, but the ack of a single message must not wait for a later batch's timer.
+            and not (self.lanes.batches_linger and self.responses.kind == STREAM_CALL)
+            and (part.serial == self.lanes.last_serial or not lane.twins)  # or it could overtake a twin's part
+        ):
             return part
         part = lane.filling = lane.new_part(self.responses, &header, layout.inbox[:layout.inbox_length])
         lane.enqueue(part)

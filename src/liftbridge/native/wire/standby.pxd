@@ -51,6 +51,7 @@ cdef struct StandbyEntry:
     int64_t offset  # of the record, or NO_RECORD or SETTLED
     int64_t timestamp
     uint32_t subject_length, reply_length, header_size, size, encoded_length, key_length
+    uint32_t abandoned  # the unused end of the previous block, which counts as part of this entry
     uint8_t is_record, is_awaited, is_doubtful, is_numbered, begins_block
 
 cdef struct IdFields:  # what identifies a duplicate

@@ -24,7 +24,7 @@ cdef int64_t NO_RECORD = 0x7FFFFFFFFFFFFFFF  # the offset of an unmatched messag
 cdef enum:
     SETTLED = -1  # the offset of an entry that only waits to be freed
     ENTRY_OVERHEAD = 200  # an entry, its padding, and up to four slots
-    MAX_BLOCK_BYTES = 32768
+    MAX_BLOCK_BYTES = 16384
     PREFETCH_DISTANCE = 8  # in records; a busy table is larger than the processor's caches
     NUMBER_BYTES = 16
     MAX_COMPARED = 1024  # limits the work for an awaited message that has the content of many no-ack ones
@@ -77,6 +77,14 @@ cdef uint64_t hash_delivery(const Delivery* delivery, const IdFields* ids) noexc
     hash = hash * 31 + xxh64(delivery.reply, delivery.reply_length)
     hash = hash * 31 + xxh64(delivery.data + delivery.header_size, delivery.size - delivery.header_size)
     return hash * 31 + fields_hash(ids.headers, ids.headers + ids.length)
+
+
+cdef inline size_t padded_size(size_t length) noexcept nogil:
+    return (sizeof(StandbyEntry) + length + 7) & ~(<size_t> 7)
+
+
+cdef inline size_t abandoned_room(const EntryList* entries, size_t length) noexcept nogil:
+    return entries.room_size if padded_size(length) > entries.room_size else 0
 
 
 cdef inline bint is_unmatched(const StandbyEntry* entry) noexcept nogil:
@@ -453,7 +461,7 @@ cdef class StandbyBuffer:
     cdef StandbyEntry* append(self, EntryList* entries, MessageIdentity identity, size_t length) except? NULL nogil:
         """Add a settled entry with room for `length` bytes. Returns NULL if other buffers have all the memory."""
         cdef StandbyEntry* entry
-        while not self.has_room(ENTRY_OVERHEAD + length):
+        while not self.has_room(ENTRY_OVERHEAD + length + abandoned_room(entries, length)):
             self.evicted += 1
             if not self.size:
                 return NULL
@@ -471,13 +479,13 @@ cdef class StandbyBuffer:
         entries.newest = entry
         self.position += 1
         self.memory.users += self.size == 0
-        self.memory.used += ENTRY_OVERHEAD + length
-        self.size += ENTRY_OVERHEAD + length
+        self.memory.used += ENTRY_OVERHEAD + length + entry.abandoned
+        self.size += ENTRY_OVERHEAD + length + entry.abandoned
         return entry
 
     cdef StandbyEntry* allocate(self, EntryList* entries, size_t length) except NULL nogil:
         """Return a zeroed entry. Blocks grow with the buffer, so that a small one wastes no memory."""
-        cdef size_t size = (sizeof(StandbyEntry) + length + 7) & ~(<size_t> 7), block_size
+        cdef size_t size = padded_size(length), abandoned = abandoned_room(entries, length), block_size
         cdef bint begins_block = size > entries.room_size
         cdef StandbyEntry* entry = <StandbyEntry*> entries.room
         if begins_block:
@@ -492,6 +500,7 @@ cdef class StandbyBuffer:
         entries.room_size -= size
         memset(entry, 0, sizeof(StandbyEntry))
         entry.begins_block = begins_block
+        entry.abandoned = abandoned
         return entry
 
     cdef inline bint has_room(self, size_t size) noexcept nogil:
@@ -504,7 +513,7 @@ cdef class StandbyBuffer:
     cdef void remove_oldest(self, EntryList* entries) noexcept nogil:
         cdef StandbyEntry* entry = entries.oldest
         cdef size_t size = <size_t> ENTRY_OVERHEAD + entry.subject_length + entry.reply_length + entry.size
-        size += entry.encoded_length + entry.key_length + NUMBER_BYTES * entry.is_numbered
+        size += entry.encoded_length + entry.key_length + NUMBER_BYTES * entry.is_numbered + entry.abandoned
         self.settle(entry)
         entries.oldest = entry.newer
         if entries.oldest == NULL or entries.oldest.begins_block:

@@ -457,10 +457,12 @@ class NatsConnection:
         return True
 
     async def send_if_supported(self, data: bytes, version: tuple[int, int, int]) -> bool:
-        """Act like `enqueue`, but only if the NATS server that gets the bytes has at least this version."""
+        """Act like `enqueue`, but only if the receiving NATS server supports headers and `version`."""
         await self._migrator.wait_switched()
         link = self._link
-        if link is None or (link.version or (0, 0, 0)) < version or not self.writer.has_room():
+        if link is None or (link.version or (0, 0, 0)) < version:
+            return False
+        if not (link.info.get("headers") and self.writer.has_room()):
             return False
         self.writer.write(data)
         return True

@@ -180,7 +180,7 @@ class Leader(wire.LaneSupervision):
 
 def by_envelope(script: Script) -> list[Content]:
     data = field(10, b"inbox") + Encoder(script).message(api_pb2.Message.DESCRIPTOR)
-    payload = wire.encode_publish_envelope(data)
+    payload = b"\xb9\x0e\x43\xb4\x00\x08\x00\x00" + data
     leader = Leader()
     leader.deliver(payload)
     stored = read_back(leader.sink.builder)

@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
@@ -110,11 +111,14 @@ class PartitionFeed(RecordSender):
     async def _open(self) -> None:
         owned = self._owned
         await self._cluster.controller.wait_current()
-        while True:
+        for attempt in itertools.count():
             if (stream := self._cluster.controller.state.streams.get(owned.stream)) is None:
                 raise _deleted_error(owned)
             if stream.mirror or not is_unfinished(stream):
                 break
+            if not attempt:
+                text = "group %s waits until stream %s is restored; repeat the restore if it was killed"
+                logger.warning(text, shown(self._member.group), shown(stream.name))
             await trio.sleep(_RESTORE_POLL_INTERVAL)  # the restore also brings the group's positions
         self._stream = stream
         await self._fetch_position()

@@ -179,6 +179,7 @@ class LeaderRole(ReplicaRole):
 
     def stop(self, cause: str, reason: Reason) -> None:
         """Stop storing, and send negative acks for all unacknowledged and all future messages."""
+        self._direct_path.copier.send_held()
         self.committer.end()
         self._sink.readonly = True
         self._sink.refusal = reason, cause
@@ -198,6 +199,7 @@ class LeaderRole(ReplicaRole):
 
     def hand_over(self, cause: str) -> None:
         """Stop storing, and send negative acks for all unacknowledged messages, but not for future ones."""
+        self._direct_path.copier.send_held()  # before those of the next leader
         self.committer.end()
         self._refuse_waiting(cause)
 
