@@ -14,6 +14,7 @@ import statistics
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -44,34 +45,39 @@ def _cpu_seconds(pids: list[int]) -> float:
     return sum(cpu_seconds(pid) or 0 for pid in pids)
 
 
-def _burst(deployment: Deployment, stream: str, blocks: int) -> tuple[float, float, float]:
-    """Return messages per second, and the CPU µs per message of the servers and of NATS."""
-    block = b"".join(b"PUB %s.%d 128\r\n%128d\r\n" % (stream.encode(), n % 1000, n) for n in range(BLOCK))
-    groups = deployment.pids[1:], deployment.pids[:1]
-    with (
-        connect(deployment.address) as client,
-        socket.create_connection(("127.0.0.1", deployment.nats[0].port)) as nats,
-    ):
-
-        def committed() -> int:
-            return sum(client.partition(stream, each).high_watermark + 1 for each in partitions)
-
-        partitions = client.stream(stream).partitions
+def send_blocks(
+    deployment: Deployment, port: int, stream: str, committed: Callable[[], int], blocks: int, size: int
+) -> tuple[float, float, float]:
+    """Publish on a NATS port. Return the rate, and the CPU µs per message of the servers and of NATS."""
+    block = b"".join(b"PUB %s.%d 128\r\n%128d\r\n" % (stream.encode(), n % 1000, n) for n in range(size))
+    groups = deployment.pids[len(deployment.nats) :], deployment.pids[: len(deployment.nats)]
+    with socket.create_connection(("127.0.0.1", port)) as nats:
         nats.sendall(b'CONNECT {"verbose": false}\r\n')
         first, cpu, began = committed(), [_cpu_seconds(each) for each in groups], time.monotonic()
         done = 0
         for sent in range(1, blocks + 1):
             nats.sendall(block)
-            while done < BLOCK * (blocks if sent == blocks else sent - 2):
+            while done < size * (blocks if sent == blocks else sent - 2):
                 if time.monotonic() > began + TIMEOUT:
                     raise SystemExit(f"messages are missing after {TIMEOUT:.0f} s")
                 time.sleep(0.02)
                 done = committed() - first
-        seconds, count = time.monotonic() - began, blocks * BLOCK
+        seconds, count = time.monotonic() - began, blocks * size
     servers, of_nats = (
         (_cpu_seconds(each) - was) / count * 1e6 for each, was in zip(groups, cpu, strict=True)
     )
     return count / seconds, servers, of_nats
+
+
+def burst(deployment: Deployment, stream: str, blocks: int) -> tuple[float, float, float]:
+    """Call `send_blocks` for a stream of Liftbridge."""
+    with connect(deployment.address) as client:
+
+        def committed() -> int:
+            return sum(client.partition(stream, each).high_watermark + 1 for each in partitions)
+
+        partitions = client.stream(stream).partitions
+        return send_blocks(deployment, deployment.nats[0].port, stream, committed, blocks, BLOCK)
 
 
 def main() -> None:
@@ -91,10 +97,10 @@ def main() -> None:
             for cluster in clusters:
                 with connect(cluster.address) as client:
                     client.create_stream(f"s{number}", f"s{number}.*", **stream_settings)
-                _burst(cluster, f"s{number}", 1)
+                burst(cluster, f"s{number}", 1)
             time.sleep(2)  # until the followers listen
             blocks = max(1, options.messages // BLOCK)
-            turns = [[_burst(each, f"s{number}", blocks) for each in clusters] for _ in range(options.repeat)]
+            turns = [[burst(each, f"s{number}", blocks) for each in clusters] for _ in range(options.repeat)]
             off, on = (
                 [*map(statistics.median, zip(*runs, strict=True))] for runs in zip(*turns, strict=True)
             )

@@ -227,6 +227,13 @@ def test_delivery_runs_the_same_against_jetstream(tmp_path, kind):
             assert 0 < run["delivery_p50_us"] <= run["delivery_max_us"]
 
 
+def test_jetstream_can_keep_its_default_sync_interval(tmp_path):
+    arguments = ["--messages", 400, "--against", "jetstream-defaults", "--repeat", 1, "--json"]
+    report = json.loads(bench("ingest", *arguments, cwd=tmp_path)[0])
+    assert [result["settings"]["sync"] for result in report["results"]] == ["always", "default"]
+    assert [(each["against"], each["sync"]) for each in report["ratios"]] == [("jetstream", "always")]
+
+
 @pytest.mark.parametrize("rate", [0, 2000])
 def test_ingest_runs_the_same_against_jetstream(tmp_path, rate):
     """JetStream can buffer this few messages when it is slow."""

@@ -37,7 +37,7 @@ from liftbridge.bench.target import (
 )
 from liftbridge.net.nats.embedded import EmbeddedNats, EmbeddedNatsError
 
-SYNC_INTERVALS = {"never": "24h", "interval": "50ms", "always": "always"}
+SYNC_INTERVALS = {"never": "24h", "interval": "50ms", "always": "always", "default": "2m"}
 MAX_RESPONSE_BYTES = 1 << 20
 
 

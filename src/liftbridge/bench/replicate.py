@@ -21,6 +21,7 @@ from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_cluster import jetstream_cluster
 from liftbridge.bench.liftbridge_target import LiftbridgeTarget
 from liftbridge.bench.report import WorkloadResult
+from liftbridge.bench.rounds import OTHERS
 from liftbridge.bench.server import ServerUnderTest, own_cluster
 from liftbridge.bench.target import BenchmarkTarget
 
@@ -66,7 +67,8 @@ async def _targets(options: argparse.Namespace, sync: str) -> AsyncIterator[list
     async with own_cluster(sync, options.data_dir, SERVERS) as server, AsyncExitStack() as stack:
         api = await stack.enter_async_context(streams.connect(server))
         if options.against:
-            other = await stack.enter_async_context(jetstream_cluster(options, sync, SERVERS))
-            yield [ReplicatedBenchmarkTarget(server, api, SERVERS), other]
+            clusters = (jetstream_cluster(options, OTHERS[name] or sync, SERVERS) for name in options.against)
+            others = [await stack.enter_async_context(each) for each in clusters]
+            yield [ReplicatedBenchmarkTarget(server, api, SERVERS), *others]
         else:
             yield [ReplicatedBenchmarkTarget(server, api, replicas) for replicas in REPLICAS]

@@ -59,19 +59,14 @@ def ratios(results: Sequence[WorkloadResult]) -> list[dict[str, object]]:
     Each comparison has the keys `target`, `against`, `sync` and `ratios`. `ratios` maps each figure to the
     first target's median divided by the other target's median.
     """
-    return [
-        {
-            "target": first.settings["target"],
-            "against": other.settings["target"],
-            "sync": first.settings["sync"],
-            "ratios": _ratios(first, other),
-        }
-        for first in results
-        for other in results
-        if "target" in first.settings
-        and first.settings["target"] == results[0].settings["target"] != other.settings["target"]
-        and first.settings["sync"] == other.settings["sync"]
-    ]
+    comparisons: list[dict[str, object]] = []
+    for result in (each for each in results if "target" in each.settings):
+        if result.settings["target"] == results[0].settings["target"]:
+            first = result  # the results of each sync policy begin with this target
+            continue
+        names = {"target": first.settings["target"], "against": result.settings["target"]}
+        comparisons.append({**names, "sync": first.settings["sync"], "ratios": _ratios(first, result)})
+    return comparisons
 
 
 def _ratios(first: WorkloadResult, other: WorkloadResult) -> dict[str, float]:

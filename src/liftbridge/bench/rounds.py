@@ -35,8 +35,8 @@ T = TypeVar("T")
 # A result below this share of `--rate` gets a warning.
 MIN_RATE_SHARE = 0.9
 
-OTHERS = {"jetstream": jetstream}
-"""The servers that a workload can run against, by their names on the command line."""
+OTHERS = {"jetstream": "", "jetstream-defaults": "default"}
+"""The choices of `--against`, with their sync policies. Without one, it is that of Liftbridge."""
 
 Once = Callable[[BenchmarkTarget, T, str, bool], Awaitable[BenchmarkRunResult]]
 """One run of a workload, given the target, the result of `prepare`, a label, and whether it is a warm-up."""
@@ -123,7 +123,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--against",
         action="append",
         choices=tuple(OTHERS),
-        help="also run the workload against another system, alternately, and print the ratios",
+        help="also run the workload against another system, alternately, and print the ratios; "
+        "jetstream syncs as --sync says, and jetstream-defaults every two minutes",
     )
 
 
@@ -143,7 +144,7 @@ async def compared(options: argparse.Namespace, sync: str) -> AsyncIterator[list
     async with AsyncExitStack() as stack:
         started: list[BenchmarkTarget] = [await stack.enter_async_context(liftbridge(options, sync))]
         for name in getattr(options, "against", None) or ():
-            started.append(await stack.enter_async_context(OTHERS[name](options, sync)))  # noqa: PERF401
+            started.append(await stack.enter_async_context(jetstream(options, OTHERS[name] or sync)))  # noqa: PERF401
         yield started
 
 
