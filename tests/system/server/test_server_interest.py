@@ -14,7 +14,7 @@ from typing import NamedTuple
 import client_builds
 import pytest
 from batch_calls import batch
-from calls import TIMEOUT, create, until
+from calls import TIMEOUT, create, publish, until
 from harness import Nats, Server, free_port
 
 from liftbridge.admin.nats_permissions import nats_config, users
@@ -290,6 +290,7 @@ def test_permissions(tmp_path, is_permitted):
     with loaded(tmp_path, [f'{config}\nlog_file: "{log}"'], login) as (load, _, _):
         if is_permitted:
             load.wait_saving()
+            assert publish(load.server.api(), "s", ackInbox="_INBOX.own").ackInbox == "_INBOX.own"
         else:
             load.server.wait_log("copies are sent even if nobody listens")
             for _ in range(2):

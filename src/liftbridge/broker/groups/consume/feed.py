@@ -114,13 +114,13 @@ class PartitionFeed(RecordSender):
         for attempt in itertools.count():
             if (stream := self._cluster.controller.state.streams.get(owned.stream)) is None:
                 raise _deleted_error(owned)
+            self._stream = stream
             if stream.mirror or not is_unfinished(stream):
                 break
             if not attempt:
                 text = "group %s waits until stream %s is restored; repeat the restore if it was killed"
                 logger.warning(text, shown(self._member.group), shown(stream.name))
             await trio.sleep(_RESTORE_POLL_INTERVAL)  # the restore also brings the group's positions
-        self._stream = stream
         await self._fetch_position()
         if self._member.may_overlap:
             await self._subscribe()
