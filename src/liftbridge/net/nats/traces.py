@@ -159,7 +159,8 @@ class SubjectTracer:
         if self._forbidden_until == -math.inf:
             logger.info(
                 "copies are sent even if nobody listens, because NATS does not let this server publish to "
-                "%s; `liftbridge nats-permissions` prints what it needs, and it tries again every ten minutes",
+                "%s; `liftbridge nats-permissions` prints what it needs, and the server tries again "
+                "every ten minutes",
                 subject,
             )
         self._forbidden_until = trio.current_time() + FORBIDDEN_DELAY
