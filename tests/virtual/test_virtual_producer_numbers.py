@@ -45,8 +45,7 @@ async def test_resend_after_a_gap_repeats_no_uncommitted_message(cluster):
             deliver(nats, *message)
 
     await form_quiet(cluster)
-    await create("s1", replicationFactor=3)
-    await create("s1", "twin", subject=STREAM)  # makes the messages go through NATS
+    await create("s1", replicationFactor=3, group="balanced")  # makes the messages go through NATS
     await choose_leader(cluster, "s1")
     for name in cluster.others("s1"):
         cluster.disks[name].slow_down(0.5, only=LOGS)

@@ -46,6 +46,7 @@ from conformance_calls import (
 from harness import Server
 from lonely_leader import create_uncommitted
 from operating import Operator
+from waiting import TIMEOUT
 
 MARKER = b"nobody may read this"
 KEY = "LIFTBRIDGE_ENCRYPTION_KEY"
@@ -169,8 +170,8 @@ def test_delete_a_stream(server, api):
     directory = server.data_dir / "streams"
     before = set(directory.iterdir())
     name = create(api)
-    # With an ack inbox they go through NATS first, so no late copy can reach the next stream on this subject.
-    fill(api, name, 3, ackInbox=fresh("inbox."))
+    for _ in range(3):  # these go through NATS, so no late copy can reach the next stream on this subject
+        api.PublishToSubject(api_pb2.PublishToSubjectRequest(subject=name), timeout=TIMEOUT)
     (own,) = set(directory.iterdir()) - before
     running = subscribe(api, name, startPosition=api_pb2.EARLIEST)
     assert offsets(take(running, 3)) == [0, 1, 2]

@@ -155,8 +155,8 @@ def test_pending_publishes_fail_when_nats_is_lost(make, nats, tmp_path):
     """Their acks cannot arrive any more, so they fail before the deadline."""
     server = make(config=on(nats), embedded=False).start()
     server.nats_url = nats.url
-    api, stream = server.api(), create_uncommitted(server, tmp_path / "follower")
-    api.CreateStream(api_pb2.CreateStreamRequest(name="twin", subject=stream))  # so they go through NATS
+    # The messages of a load-balance group go through NATS.
+    api, stream = server.api(), create_uncommitted(server, tmp_path / "follower", group="balanced")
     requests = [
         api_pb2.PublishRequest(stream=stream, correlationId=f"{number}", ackPolicy="ALL")
         for number in range(3)

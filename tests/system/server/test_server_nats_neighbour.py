@@ -62,7 +62,7 @@ def test_subscribers_get_plain_messages_that_are_stored_once(servers, client, na
     arrived, suffixed = nats.subscribe(s), nats.subscribe(f"{s}.*")
     fields = {"partition": partition, "key": b"k", "headers": {"Type": b"order", "subject": b"left out"}}
     values = []
-    for server in servers.all:  # the leader takes the direct path, the other one goes through NATS
+    for server in servers.all:  # the one that is not the leader forwards them
         for number in range(3):
             values.append(b"unary %d" % number)
             publish(server.api(), s, values[-1], **fields)
