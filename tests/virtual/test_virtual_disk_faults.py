@@ -43,7 +43,9 @@ async def test_acks_resume_when_syncs_hang(cluster, whose, leader):
     async with cluster.client(*cluster.others(stuck)) as client:
 
         async def has_other_controller():
-            return await controller_of(client) not in ("", stuck)
+            # A publish without an ack can move `client` to the stuck server, which reports no controller.
+            async with cluster.client(*cluster.others(stuck)) as observer:
+                return await controller_of(observer) not in ("", stuck)
 
         cluster.disks[stuck].hang()
         with within(20, "acks resume, and the metadata can change"):
