@@ -33,7 +33,7 @@ cdef class CopyHolder:
 
     cpdef bint is_urgent(self) noexcept:
         """Return whether the held parts must be settled now, so that there is room for those that arrive meanwhile."""
-        return self.size > self.max_size() // 8
+        return self.size > self.max_size() // 2
 
     cpdef on_busy(self, PartitionCopier copier):
         """Handle that a copier which may not hold is busy. This is called once a second at most."""

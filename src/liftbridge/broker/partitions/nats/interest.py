@@ -24,6 +24,7 @@ from liftbridge.net.nats.traces import SubjectTracer
 from liftbridge.net.sockets import ReadCycle
 
 HOLD_SECONDS = 0.08
+EXAMINATION_INTERVAL = 0.2  # lets the partitions of a stream, which become busy one by one, share a round
 FIRST_TRACE_DELAY = 0.5
 MAX_TRACE_DELAY = 8.0
 
@@ -58,6 +59,7 @@ class InterestWatcher(CopyHolder):
             busy, self._busy = list(self._busy), {}
             for copier in await self._settle(busy):
                 copier.may_hold = True
+            await trio.sleep(EXAMINATION_INTERVAL)
 
     async def _settle_held(self) -> None:
         while True:
