@@ -117,11 +117,13 @@ class SubjectTracer:
         """Return who would get a message that is published after this call has begun."""
         now = trio.current_time()
         deadline = now + TRACE_TIMEOUT
-        if now >= self._forbidden_until and await self._trace([_MQTT_CHECK], deadline) == {
-            _MQTT_CHECK: set()
-        }:
-            return await self._trace(subjects, deadline)
-        return dict.fromkeys(subjects)
+        if now < self._forbidden_until or await self._may_have_mqtt_clients(deadline):
+            return dict.fromkeys(subjects)
+        return await self._trace(subjects, deadline)
+
+    async def _may_have_mqtt_clients(self, deadline: float) -> bool:
+        receivers = await self._trace([_MQTT_CHECK], deadline)
+        return receivers[_MQTT_CHECK] != set()
 
     async def _trace(self, subjects: Collection[bytes], deadline: float) -> Receivers:
         this_round = _Round(len(subjects))
