@@ -17,6 +17,7 @@ cdef enum:
     TRAFFIC_PERIOD_NS = 1000000000
     MAX_QUIET_PERIODS = 3  # a single one may only be the end of a burst
     MAX_HELD_COPY_BYTES = 33554432
+    SMALL_PART_BYTES = 4096  # copying less than this is cheaper than keeping the objects of its part
     MAX_COPY_OVERHEAD = 256  # by which a copy may exceed its envelope
 
 cdef int64_t MAX_IDLE_NS = 10000000000  # after which the last trace is too old to justify holding
@@ -42,17 +43,18 @@ cdef class CopyHolder:
         """Handle that a first part is held, or that `is_urgent` has become true."""
 
     cdef int charge(self, int64_t size) except -1:
-        cdef bint was_empty = not self.size, was_urgent = self.is_urgent()
+        cdef bint was_empty = not self.size, was_urgent = CopyHolder.is_urgent(self)
         self.size += size
         self.budget.held += size
         if size < 0 and self.budget.has_waiters:
             self.budget.serve_waiters()
-        elif was_empty or self.is_urgent() > was_urgent:
+        elif was_empty or CopyHolder.is_urgent(self) > was_urgent:
             self.wake()
         return 0
 
 
 @cython.final
+@cython.no_gc
 cdef class HeldPart:
     cdef PartHeader header
     cdef const uint8_t* body
@@ -144,15 +146,16 @@ cdef class PartitionCopier:
         if largest_envelope(header, body) + MAX_COPY_OVERHEAD > self.copies.upstream.max_message:
             return False  # only `queue` can tell whether the message has to be refused
         held = HeldPart.__new__(HeldPart)
-        if owner is None:
+        if owner is None or header.length < SMALL_PART_BYTES:
             owner = body[:header.length]
             body = <const uint8_t*> PyBytes_AS_STRING(owner)
         held.header = header[0]
         held.body = body
         held.owner = owner
+        if not self.held:
+            self.holder.holding[self] = None
         self.held.append(held)
         self.held_end += 1
-        self.holder.holding[self] = None
         self.holder.charge(held_size(held))
         return True
 

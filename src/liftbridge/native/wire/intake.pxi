@@ -31,7 +31,7 @@ cdef class PartReceiver(FrameWriter):
 
     def __init__(self, RouteTable table not None, LaneTable lanes not None, space=None):
         self.table = table
-        self.own_results = FrameWriter(lanes.receive_results)
+        self.own_results = lanes
         self.supervisor = lanes.supervisor
         self.space = space
 
@@ -54,10 +54,12 @@ cdef class PartReceiver(FrameWriter):
         return self.dispatch(header, body, owner, self.own_results)
 
     cdef int dispatch(self, const PartHeader* header, const uint8_t* body, owner, FrameWriter results) except -1:
-        cdef bytes stream_id = (<const uint8_t*> header.stream_id)[:16]
+        cdef bytes stream_id = (
+            (<const uint8_t*> header.stream_id)[:16] if owner is None else (<Part> owner).lane.route.stream_id
+        )
         cdef StreamRoute route = self.table.routes_by_id.get(stream_id)
         cdef PartitionIntake intake = None if route is None else route.intakes.get(header.partition)
-        if intake is not None and intake.sink.owner.admits():
+        if intake is not None and intake.admits():
             if intake.sink.readonly or (self.space is not None and self.space.problem is not None):
                 if cause := self.supervisor.postpone(stream_id, header.partition):
                     return results.add_failure(header.ticket, PART_DECLINED, temporary_error(cause))
@@ -81,6 +83,7 @@ cdef class PartitionIntake:
     cdef readonly PartitionCopier copier
     cdef readonly PartitionSink sink
     cdef PendingParts pending
+    cdef object admits, on_messages  # of the sink's owner
     cdef object is_shared
     cdef uint64_t table_version  # for which the route of `copier` and the next attribute are valid
     cdef bint has_other_recorders
@@ -93,6 +96,8 @@ cdef class PartitionIntake:
         self.copies = sink.copies = table.copies
         self.copier = copier
         self.sink = sink
+        self.admits = sink.owner.admits
+        self.on_messages = sink.owner.on_messages
         self.pending = sink.parts
         self.pending.confirm = confirm
         self.is_shared = is_shared
@@ -166,7 +171,7 @@ cdef class PartitionIntake:
             elif not self.may_store_first(&part.header, part.body):
                 self.copies.notify_confirmation(self)
                 return
-            if not self.sink.owner.admits() or self.is_misplaced(&part.header, part.body):
+            if not self.admits() or self.is_misplaced(&part.header, part.body):
                 self.pending.break_chains(PART_DECLINED, NOT_ADMITTING)
                 return
             del self.pending.awaiting_nats[0]
@@ -185,7 +190,7 @@ cdef class PartitionIntake:
         self.pending.current = part
         for index in range(part.header.count):
             if self.sink.is_full():
-                self.sink.owner.on_messages()
+                self.on_messages()
                 if self.pending.current is None:
                     return 0  # the append has failed, and with it the rest of the part
             try:
@@ -198,9 +203,9 @@ cdef class PartitionIntake:
         is_urgent = is_urgent and not read_cycle.stored
         read_cycle.stored = read_cycle.is_open
         if is_urgent or self.sink.is_full() or not read_cycle.is_open:
-            self.sink.owner.on_messages()
+            self.on_messages()
         else:
-            read_cycle.last[self.sink.owner.on_messages] = None
+            read_cycle.last[self.on_messages] = None
         return 0
 
     cdef inline int store_entry(

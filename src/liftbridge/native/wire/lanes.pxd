@@ -25,13 +25,12 @@ cdef class LaneSupervision:
 
 
 cdef class PartOwner:
-    cdef dict parts  # for each lane, a dict with the unfinished ones as keys
+    cdef dict parts  # the unfinished ones as keys, the oldest first
     cdef int64_t inflight_cost
     cdef bint is_closed
 
-    cdef list unfinished_parts(self)
     # Handle the leader's result. Returns the first temporary error in it, or None.
-    cdef bytes on_result(self, Part part, const ResultHeader* result, list errors)
+    cdef bytes on_result(self, Part part, const ResultHeader* result, const MessageOutcome* outcomes, errors)
     cdef int on_failure(self, Part part, bytes error) except -1
     cdef int on_finished(self) except -1
 
@@ -40,6 +39,7 @@ cdef class Part:
     cdef PartHeader header
     cdef ByteBuffer body
     cdef PublishLane lane
+    cdef Part previous, next  # in its lane
     cdef LaneShare share
     cdef PartOwner owner
     cdef int64_t cost
@@ -76,19 +76,18 @@ cdef class PublishLane:
     cdef uint64_t sender  # also its producer id
     cdef uint64_t next_number
     cdef Part filling  # the part to which a call is adding messages
-    # These two are OrderedDicts, because a dict does not find its first item in constant time after removals.
-    cdef object queued  # as keys
-    cdef object sent  # by ticket
-    cdef uint64_t take_backs  # how often parts have moved from `sent` to `queued`
+    # Its parts are a linked list, in which those that were sent precede `first_queued`.
+    cdef Part first, last, first_queued
+    cdef uint64_t requeues  # how often sent parts have been queued again
     cdef uint64_t last_ticket
-    cdef int64_t allowance  # the cost that the next retry may send
+    cdef int64_t retry_cost  # how much the next retry may send
     cdef bint is_flushing
     cdef readonly bint is_preparing  # whether the supervisor waits until the partition is ready
     cdef bytes last_error
     # Messages that wait for a commit have their own share, because the others are acked with too few replicas too.
     cdef LaneShare share, commit_share
 
-    cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox)
+    cdef Part new_part(self, PartOwner owner, const PartHeader* header, const uint8_t* inbox, size_t inbox_length)
     cdef int enqueue(self, Part part) except -1
     cdef int send_queued(self) except -1
     cdef inline LaneShare share_for(self, bint is_awaited, int64_t policy)
@@ -97,16 +96,17 @@ cdef class PublishLane:
     # Internal to this part:
     cdef inline PartState first_state(self) except *
     cdef list working_twins(self)
-    cdef Part oldest_part(self)
+    cdef int unlink(self, Part part) except -1
+    cdef list queued_parts(self)
     cdef int send_up_to(self, FrameWriter writer, int64_t cost) except -1
-    cdef int take_back(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1
+    cdef int requeue_from(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1
     cdef int fail_all_queued(self, bytes error) except -1
     cdef int stall(self) except -1
     cdef int stop_successors(self, Part part, bytes error) except -1
-    cdef int on_result(self, Part part, const ResultHeader* result, list errors) except -1
+    cdef int on_result(self, Part part, const ResultHeader* result, const MessageOutcome* outcomes, errors) except -1
 
 
-cdef class LaneTable:
+cdef class LaneTable(FrameWriter):
     cdef public LaneSupervision supervisor
     cdef public SharedBufferBudget budget
     cdef public uint64_t version

@@ -13,10 +13,9 @@
 # Uses: bytes, envelope, reasons, request, read_cycle, parts, routes, shares
 
 import secrets
-from collections import OrderedDict
 
 cdef enum:
-    FIRST_ALLOWANCE = 65536
+    FIRST_RETRY_COST = 65536
     MAX_TRANSIT_MS = 30000  # the longest that a part is assumed to be on its way
 
 cdef double STUCK_SECONDS = 1.0  # after which the twins of a lane stop waiting for it
@@ -55,14 +54,11 @@ cdef class PartOwner:
     def __cinit__(self):
         self.parts = {}
 
-    cdef list unfinished_parts(self):
-        return [part for parts in self.parts.values() for part in parts]
-
     def busy_lanes(self) -> list:
         """Return the lanes in which the call has unfinished parts."""
-        return list(self.parts)
+        return lanes_of(self.parts)
 
-    cdef bytes on_result(self, Part part, const ResultHeader* result, list errors):
+    cdef bytes on_result(self, Part part, const ResultHeader* result, const MessageOutcome* outcomes, errors):
         raise NotImplementedError
 
     cdef int on_failure(self, Part part, bytes error) except -1:
@@ -70,6 +66,10 @@ cdef class PartOwner:
 
     cdef int on_finished(self) except -1:
         raise NotImplementedError
+
+
+cdef list lanes_of(dict parts):
+    return list({(<Part> part).lane: None for part in parts})
 
 
 @cython.final
@@ -120,20 +120,23 @@ cdef class Part:
 
     cdef int finish(self) except -1:
         cdef LaneTable table = self.lane.table
-        cdef dict siblings
         if self.state == FINISHED:
             return 0
-        self.state = FINISHED
-        del table.parts[self]
-        siblings = self.owner.parts[self.lane]
-        del siblings[self]
-        if not siblings:
-            del self.owner.parts[self.lane]
-        if self.lane.sent.pop(self.header.ticket, None) is not None:
+        if self.state in (SENT, RESENT):
             del table.tickets[self.header.ticket]
-        else:
-            self.lane.queued.pop(self, None)
+        if self.state != IN_NATS:
+            self.lane.unlink(self)
+        self.state = FINISHED
+        del table.parts[self], self.owner.parts[self]
         return self.charge(-self.cost)
+
+
+cdef list parts_from(Part part):
+    cdef list parts = []
+    while part is not None:
+        parts.append(part)
+        part = part.next
+    return parts
 
 
 @cython.final
@@ -156,12 +159,10 @@ cdef class PublishLane:
         self.leader = ""
         self.via_nats = True
         self.sender = secrets.randbits(64) | 1
-        self.queued = OrderedDict()
-        self.sent = OrderedDict()
         self.share = LaneShare(route.partitions)
         self.commit_share = LaneShare(route.partitions)
 
-    cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox):
+    cdef Part new_part(self, PartOwner owner, const PartHeader* header, const uint8_t* inbox, size_t inbox_length):
         cdef Part part = Part.__new__(Part)
         part.header = header[0]
         part.lane = self
@@ -173,68 +174,89 @@ cdef class PublishLane:
         memcpy(part.header.stream_id, <const char*> self.route.stream_id, 16)
         part.header.sender = self.sender
         part.header.partition = self.partition
-        part.header.inbox_length = len(inbox)
-        if bytes_reserve(&part.body, len(inbox) + 1) < 0:
+        part.header.inbox_length = inbox_length
+        part.state = IN_NATS  # unless it is enqueued
+        if bytes_reserve(&part.body, inbox_length + 1) < 0:
             raise MemoryError
-        put(&part.body, <const char*> inbox, len(inbox))
-        self.table.parts[part] = None
-        owner.parts.setdefault(self, {})[part] = None
+        put(&part.body, inbox, inbox_length)
+        self.table.parts[part] = owner.parts[part] = None
         part.charge(MESSAGE_COST)
         if not self.table.is_watched:
             self.table.supervisor.wake()
         return part
 
     cdef int enqueue(self, Part part) except -1:
-        self.queued[part] = None
         part.state = AWAITING_PARTITION if self.route.flags_of(self.partition) & ROUTE_WAITING else self.first_state()
+        part.previous = self.last
+        if self.last is None:
+            self.first = part
+        else:
+            self.last.next = part
+        self.last = part
+        if self.first_queued is None:
+            self.first_queued = part
         if part.state == AWAITING_PARTITION and not self.is_preparing:
             self.is_preparing = True
             self.table.supervisor.prepare(self)
         return 0
 
+    cdef int unlink(self, Part part) except -1:
+        if part is self.first_queued:
+            self.first_queued = part.next
+        if part is self.first:
+            self.first = part.next
+        else:
+            part.previous.next = part.next
+        if part is self.last:
+            self.last = part.previous
+        else:
+            part.next.previous = part.previous
+        part.previous = part.next = None
+        return 0
+
+    cdef list queued_parts(self):
+        return parts_from(self.first_queued)
+
     cdef inline PartState first_state(self) except *:
         # The copy of a message that a twin has acked may still be in NATS, whichever server has published it.
-        return BEHIND_NATS if self.twins or self.partition in self.route.in_nats else QUEUED
+        return BEHIND_NATS if self.twins or (self.route.in_nats and self.partition in self.route.in_nats) else QUEUED
 
     cdef inline LaneShare share_for(self, bint is_awaited, int64_t policy):
         return self.commit_share if is_awaited and policy == POLICY_ALL else self.share
 
     cpdef Part last_unordered_part(self, PartOwner owner):
         """Return the last part that a message of `owner` must not overtake through NATS, or None."""
-        cdef Part part
-        if self.sent or self.queued:
-            for parts in (self.queued, self.sent.values()):
-                for part in reversed(parts):
-                    if part.owner is owner or not part.header.is_awaited:
-                        return part
-        return None
+        cdef Part part = self.last
+        while part is not None and part.owner is not owner and part.header.is_awaited:
+            part = part.previous
+        return part
 
     # -- sending
 
     cdef int send_queued(self) except -1:
-        if not self.queued or self in self.table.stalled:
+        if self.first_queued is None or (self.table.stalled and self in self.table.stalled):
             return 0
         return self.stall() if self.writer is None else self.send_up_to(self.writer, ANY_COST)
 
     def retry(self, FrameWriter writer, int64_t max_cost=ANY_COST) -> None:
         """Send some parts of a stalled lane, and more each time that the leader has not declined them."""
-        cdef int64_t allowance = min(self.allowance, max_cost)
+        cdef int64_t cost = min(self.retry_cost, max_cost)
         if writer is not None:
-            self.allowance = min(4 * allowance + FIRST_ALLOWANCE, self.table.shares.max_cost // 2)
-        self.send_up_to(writer, allowance)
-        if not self.queued:
+            self.retry_cost = min(4 * cost + FIRST_RETRY_COST, self.table.shares.max_cost // 2)
+        self.send_up_to(writer, cost)
+        if self.first_queued is None:
             del self.table.stalled[self]
         elif writer is not None:
             self.table.stalled[self] = self.table.stalled.pop(self)  # the other lanes come first next time
 
     cdef int send_up_to(self, FrameWriter writer, int64_t cost) except -1:
         cdef Part part
-        cdef uint64_t take_backs = self.take_backs
+        cdef uint64_t requeues = self.requeues
         # A local leader answers during this loop, and may return a part.
-        while self.queued and take_backs == self.take_backs and cost >= 0:
+        while self.first_queued is not None and requeues == self.requeues and cost >= 0:
             if self.is_flushing or self.is_preparing:
                 break
-            part = next(iter(self.queued))
+            part = self.first_queued
             if part.earlier_failure is not None:
                 part.fail(part.earlier_failure)
                 continue
@@ -244,14 +266,14 @@ cdef class PublishLane:
                 self.is_flushing = True
                 self.table.supervisor.flush_nats(self)
                 break
-            del self.queued[part]
+            self.first_queued = part.next
             cost -= part.cost
             self.table.last_ticket += 1
-            part.header.previous = self.last_ticket if self.sent else 0
+            part.header.previous = 0 if part is self.first else self.last_ticket
             part.header.ticket = self.last_ticket = self.table.last_ticket
             part.header.length = part.body.length
-            self.sent[part.header.ticket] = self.table.tickets[part.header.ticket] = part
-            part.header.oldest_number = (<Part> next(iter(self.sent.values()))).lane_number
+            self.table.tickets[part.header.ticket] = part
+            part.header.oldest_number = self.first.lane_number
             part.state = RESENT if part.state == REQUEUED else SENT
             if part.state == RESENT:
                 part.header.age = MAX_TRANSIT_MS + int(1000 * (time.monotonic() - part.created))
@@ -261,24 +283,21 @@ cdef class PublishLane:
 
     # -- waiting for other routes (broker/publishing/overtaking.py)
 
-    cdef Part oldest_part(self):
-        return next(iter(self.sent.values() or self.queued), None)
-
     cdef list working_twins(self):
         """Return the lanes of the twins that have parts, unless they are stuck."""
         cdef PublishLane twin
         cdef Part oldest
-        cdef list found = []
+        cdef list working = []
         for route, partition in self.twins or ():
             twin = (<StreamRoute> route).lanes.get(partition)
-            if twin is not None and (oldest := twin.oldest_part()) is not None:
+            if twin is not None and (oldest := twin.first) is not None:
                 awaits_turn = oldest.state == BEHIND_NATS and twin not in self.table.stalled
                 if awaits_turn or time.monotonic() < oldest.released + STUCK_SECONDS:
-                    found.append(twin)
-        return found
+                    working.append(twin)
+        return working
 
     def is_twin_sending(self) -> bool:
-        return any([(<PublishLane> twin).oldest_part().state != BEHIND_NATS for twin in self.working_twins()])
+        return any([(<PublishLane> twin).first.state != BEHIND_NATS for twin in self.working_twins()])
 
     def begin_flush(self) -> bool:
         """Choose the parts that `end_flush` sends, and return whether there are any.
@@ -286,20 +305,18 @@ cdef class PublishLane:
         They end before the first that would overtake a twin's part of the same call, or one that expects no ack.
         """
         cdef Part part, other
-        cdef list twins = self.working_twins()
+        cdef dict owner_ends = {}  # the serial of each call's first part in a twin
         cdef uint64_t end = self.table.last_serial + 1
         cdef bint has_released = False
-        for twin in twins:
-            for other in (<PublishLane> twin).queued:
-                if not other.header.is_awaited:
+        for twin in self.working_twins():
+            for other in parts_from((<PublishLane> twin).first):
+                owner_ends[other.owner] = min(owner_ends.get(other.owner, other.serial), other.serial)
+                if not other.header.is_awaited and other.state not in (SENT, RESENT):
                     end = min(end, other.serial)
-                    break
-        for part in self.queued:
+        for part in self.queued_parts():
             if part.state != BEHIND_NATS:
                 continue
-            for twin in twins:
-                if (other := next(iter(part.owner.parts.get(twin, ())), None)) is not None:
-                    end = min(end, other.serial)
+            end = min(end, owner_ends.get(part.owner, end))
             if part.serial > end:
                 break
             part.state = QUEUED
@@ -323,7 +340,7 @@ cdef class PublishLane:
         cdef bytes error = None if failure is None else error_of_failure(failure)
         cdef Part part
         self.is_preparing = False
-        for part in list(self.queued):
+        for part in self.queued_parts():
             if part.state == AWAITING_PARTITION:
                 part.state = self.first_state()
                 if error is not None and part.header.numbering != NUMBERED_PER_STREAM:
@@ -334,8 +351,8 @@ cdef class PublishLane:
 
     def rewind(self, str cause) -> None:
         """Resend the parts in flight, because their results will not come."""
-        if self.sent:
-            self.take_back(0, True, temporary_error(cause))
+        if self.first is not self.first_queued:
+            self.requeue_from(0, True, temporary_error(cause))
 
     def fail_queued(self, str cause) -> None:
         """Fail the parts that wait to be sent, because no leader will take them."""
@@ -346,22 +363,23 @@ cdef class PublishLane:
 
     cdef int fail_all_queued(self, bytes error) except -1:
         cdef Part part
-        for part in list(self.queued):
+        for part in self.queued_parts():
             part.fail(error)
         return 0
 
-    cdef int take_back(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1:
-        cdef Part part
-        cdef list parts = [self.sent.pop(ticket) for ticket in list(self.sent) if ticket >= first_ticket]
-        self.take_backs += 1
+    cdef int requeue_from(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1:
+        cdef Part part = self.last if self.first_queued is None else self.first_queued.previous
+        cdef list parts = []
+        self.requeues += 1
         self.last_error = error
-        self.allowance = 0
-        for part in reversed(parts):
-            self.queued[part] = None
-            self.queued.move_to_end(part, last=False)
+        self.retry_cost = 0
+        while part is not None and part.header.ticket >= first_ticket:
+            parts.append(part)
+            self.first_queued = part
             del self.table.tickets[part.header.ticket]
             part.state = REQUEUED if may_be_stored or part.state == RESENT else QUEUED
-        for part in parts:
+            part = part.previous
+        for part in reversed(parts):
             if part.state == REQUEUED and part.header.numbering == UNNUMBERED:
                 part.fail(error)
             elif part.owner.is_closed and part.header.is_awaited:
@@ -375,16 +393,15 @@ cdef class PublishLane:
         return 0
 
     cdef int stop_successors(self, Part part, bytes error) except -1:
-        cdef Part other
-        cdef bint is_later = False
-        if part.earlier_failure is None and part.header.is_awaited:
-            for other in part.owner.parts[self]:
-                if is_later:
+        cdef Part other = self.last
+        if part.earlier_failure is None and part.header.is_awaited and len(part.owner.parts) > 1:
+            while other is not None and other.serial > part.serial:
+                if other.owner is part.owner:
                     other.earlier_failure = error
-                is_later |= other is part
+                other = other.previous
         return 0
 
-    cdef int on_result(self, Part part, const ResultHeader* result, list errors) except -1:
+    cdef int on_result(self, Part part, const ResultHeader* result, const MessageOutcome* outcomes, errors) except -1:
         cdef bytes error
         if result.status == PART_ANSWERED:
             if result.count != part.header.count:
@@ -392,23 +409,23 @@ cdef class PublishLane:
             self.last_error = None
             self.table.answered += result.count
             self.table.shares.record_answer(part.share, part.cost)
-            if (error := part.owner.on_result(part, result, errors)) is not None:
+            if (error := part.owner.on_result(part, result, outcomes, errors)) is not None:
                 self.stop_successors(part, error)
             part.finish()
             return part.owner.on_finished()
         if result.status == PART_DECLINED:
             self.last_ticket = part.header.previous
-            return self.take_back(result.ticket, False, errors[0])
+            return self.requeue_from(result.ticket, False, errors[0])
         if result.status != PART_REFUSED:
-            return self.take_back(0, True, errors[0])
-        del self.sent[result.ticket], self.table.tickets[result.ticket]
+            return self.requeue_from(0, True, errors[0])
+        del self.table.tickets[result.ticket]
         part.state = REQUEUED if part.state == RESENT else QUEUED
         return part.fail(errors[0])
 
 
 @cython.final
-cdef class LaneTable:
-    """The parts of all lanes."""
+cdef class LaneTable(FrameWriter):
+    """The parts of all lanes. It is also the `FrameWriter` for the results of this server's own leaders."""
 
     def __cinit__(self):
         self.supervisor = LaneSupervision()
@@ -417,6 +434,9 @@ cdef class LaneTable:
         self.stalled = {}
         self.version = 1
         self.shares = ShareTable()
+
+    def __init__(self):
+        super().__init__(None)
 
     def __len__(self):
         return len(self.parts)
@@ -435,20 +455,22 @@ cdef class LaneTable:
 
     def busy_lanes(self) -> list:
         """Return the lanes that have unfinished parts."""
-        return list({(<Part> part).lane: None for part in self.parts})
+        return lanes_of(self.parts)
 
     def receive_results(self, bytes frame not None) -> None:
         """Handle a frame from a leader. Raises ValueError if it is invalid."""
         cdef const uint8_t* p = frame
         cdef const uint8_t* end = p + len(frame)
         cdef const ResultHeader* result
-        cdef Part part
         while p < end:
             result = <const ResultHeader*> p
             errors = []
             p = check_result(p, end, errors)
-            if (part := self.tickets.get(result.ticket)) is not None:
-                part.lane.on_result(part, result, errors)
+            self.add_result(result[0], <const MessageOutcome*> (result + 1), errors)
+
+    cdef int add_result(self, ResultHeader header, const MessageOutcome* outcomes, errors) except -1:
+        cdef Part part = self.tickets.get(header.ticket)
+        return 0 if part is None else part.lane.on_result(part, &header, outcomes, errors)
 
     def expire(self, double timeout, bint spares_unary) -> None:
         """Fail the parts that are older than `timeout`. With `spares_unary`, a unary call has only its own deadline."""

@@ -33,7 +33,7 @@ cdef class ReceivedPart:
 
     cdef int answer(self) except -1:
         cdef FrameWriter results = self.results
-        cdef object errors = self.errors or ()
+        cdef object errors = () if self.errors is None else list(self.errors)
         self.results = None
         return results.add_result(
             ResultHeader(self.header.ticket, self.commit_time, PART_ANSWERED, self.header.count, len(errors)),

@@ -61,7 +61,7 @@ cdef class CallResponses(PartOwner):
 
     def is_settled_in(self, bytes name) -> bool:
         """Return whether all messages to a stream have their results."""
-        return not any([(<PublishLane> lane).route.name == name for lane in self.parts])
+        return not any([(<Part> part).lane.route.name == name for part in self.parts])
 
     def has_failed_in(self, bytes name) -> bool:
         """Return whether a partition of a stream takes no more messages from this call."""
@@ -81,7 +81,7 @@ cdef class CallResponses(PartOwner):
         self.owner = self.outlet = None
         self.is_closed = True
         self.update_charge()
-        for part in self.unfinished_parts():
+        for part in list(self.parts):
             # The client may publish again elsewhere, so a part that waits for a leader must not be stored much later.
             is_stalled = part.lane.is_preparing or part.lane in part.lane.table.stalled
             if part.state == IN_NATS or (part.header.is_awaited and is_stalled and part.state not in (SENT, RESENT)):
@@ -147,7 +147,7 @@ cdef class CallResponses(PartOwner):
     def give_up(self, str cause) -> None:
         """Fail all unanswered messages."""
         cdef Part part
-        for part in self.unfinished_parts():
+        for part in list(self.parts):
             part.fail(temporary_error(cause))
 
     cdef int refuse(self, const DecodedRequest* request, bytes error, bint is_placed) except -1:
@@ -205,8 +205,7 @@ cdef class CallResponses(PartOwner):
 
     # -- results
 
-    cdef bytes on_result(self, Part part, const ResultHeader* result, list errors):
-        cdef const MessageOutcome* outcomes = <const MessageOutcome*> (result + 1)
+    cdef bytes on_result(self, Part part, const ResultHeader* result, const MessageOutcome* outcomes, errors):
         cdef const PartEntry* entry = part.first_entry()
         cdef SentMessage* message
         cdef ByteBuffer ack
@@ -224,7 +223,7 @@ cdef class CallResponses(PartOwner):
                 entry = next_entry(entry)
         finally:
             bytes_free(&ack)
-        if part.header.numbering != NUMBERED_PER_PARTITION:
+        if result.errors and part.header.numbering != NUMBERED_PER_PARTITION:
             for error in errors:
                 if is_temporary(part.qualify(error)):
                     return error

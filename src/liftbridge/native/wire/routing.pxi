@@ -133,7 +133,7 @@ cdef class CallRouting:
             and (part.serial == self.lanes.last_serial or not lane.twins)  # or it could overtake a twin's part
         ):
             return part
-        part = lane.filling = lane.new_part(self.responses, &header, layout.inbox[:layout.inbox_length])
+        part = lane.filling = lane.new_part(self.responses, &header, layout.inbox, layout.inbox_length)
         lane.enqueue(part)
         return part
 

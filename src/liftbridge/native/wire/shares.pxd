@@ -3,7 +3,8 @@ cdef class LaneShare:
     cdef readonly int64_t window
     cdef int64_t first_window
     cdef int64_t answered_cost  # since the last adjustment
-    cdef double active_at  # when it last got an answer, or began to wait for one
+    cdef bint was_active  # whether it has got an answer, or begun to wait for one, since the last adjustment
+    cdef double idle_seconds
     cdef readonly bint is_silent
     cdef bint was_full  # whether a call had to wait since the last adjustment
     cdef uint64_t request  # the number of the last one that it has admitted

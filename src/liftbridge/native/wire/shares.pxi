@@ -60,7 +60,7 @@ cdef class ShareTable:
     cpdef int charge(self, LaneShare share, int64_t cost) except -1:
         if not share.cost:
             self.busy[share] = None
-            share.active_at = time.monotonic()
+            share.was_active = True
             share.is_silent = False
         share.cost += cost
         self.cost += cost
@@ -70,12 +70,12 @@ cdef class ShareTable:
 
     cpdef void record_answer(self, LaneShare share, int64_t cost) noexcept:
         share.answered_cost += cost
-        share.active_at = time.monotonic()
+        share.was_active = True
         share.is_silent = False
 
     def adjust(self, double seconds) -> None:
         """Adapt the windows to the rates since the last call, which was `seconds` ago."""
-        cdef double rate, now = time.monotonic()
+        cdef double rate
         cdef int64_t fitting, kept
         cdef LaneShare share
         for share in list(self.busy):
@@ -84,9 +84,10 @@ cdef class ShareTable:
             # A low rate says nothing about the capacity unless calls are waiting.
             kept = (share.window + fitting) // 2 if share.was_full or share.on_room is not None else share.window
             share.window = min(max(kept, fitting, share.first_window // 4), self.max_cost // 2)
-            share.is_silent = share.cost > 0 and now - share.active_at >= SILENCE_SECONDS
+            share.idle_seconds = 0 if share.was_active else share.idle_seconds + seconds
+            share.is_silent = share.cost > 0 and share.idle_seconds >= SILENCE_SECONDS
             share.answered_cost = 0
-            share.was_full = False
+            share.was_full = share.was_active = False
             if not share.cost:
                 del self.busy[share]
             if share.on_room is not None and self.has_room(share):

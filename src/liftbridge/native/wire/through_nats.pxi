@@ -35,8 +35,7 @@ cdef class NatsSender:
         if not is_awaited:
             return 0
         if part is None or not may_continue(part, &header):
-            part = self.filling[lane] = lane.new_part(self.responses, &header, b"")
-            part.state = IN_NATS
+            part = self.filling[lane] = lane.new_part(self.responses, &header, NULL, 0)
         self.responses.unacked.add(request, <void*> part, self.responses.batch)
         part.unacked += 1
         return part.add(&entry, request.start)
