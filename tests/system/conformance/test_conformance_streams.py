@@ -170,8 +170,7 @@ def test_delete_a_stream(server, api):
     directory = server.data_dir / "streams"
     before = set(directory.iterdir())
     name = create(api)
-    for _ in range(3):  # these go through NATS, so no late copy can reach the next stream on this subject
-        api.PublishToSubject(api_pb2.PublishToSubjectRequest(subject=name), timeout=TIMEOUT)
+    fill(api, name, 3)
     (own,) = set(directory.iterdir()) - before
     running = subscribe(api, name, startPosition=api_pb2.EARLIEST)
     assert offsets(take(running, 3)) == [0, 1, 2]

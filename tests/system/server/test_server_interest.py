@@ -14,7 +14,7 @@ from typing import NamedTuple
 import client_builds
 import pytest
 from batch_calls import batch
-from calls import TIMEOUT, create, publish, until
+from calls import TIMEOUT, create, publish, subscribe, take, until
 from harness import Nats, Server, free_port
 
 from liftbridge.admin.nats_permissions import nats_config, users
@@ -68,11 +68,11 @@ TOPOLOGIES = {
 class Connection:
     """A client of NATS that is fast enough for the load."""
 
-    def __init__(self, nats, user=""):
+    def __init__(self, nats, user="", has_headers=False):
         self._socket = socket.create_connection(("127.0.0.1", nats.port), TIMEOUT)
         self._input = self._socket.makefile("rb")
         login = {"user": user, "pass": user} if user else {}
-        self.send(b"CONNECT %s\r\n" % json.dumps({"verbose": False} | login).encode())
+        self.send(b"CONNECT %s\r\n" % json.dumps({"verbose": False, "headers": has_headers} | login).encode())
 
     def send(self, data):
         self._socket.sendall(data)
@@ -83,6 +83,14 @@ class Connection:
             if line == b"PING\r\n":
                 self.send(b"PONG\r\n")
         return self._input.read(int(line.split()[-1]) + 2)[:-2]
+
+    def receive_as_publish(self):
+        """Return the command that publishes the next message again, with its headers."""
+        while not (line := self._input.readline()).startswith((b"MSG ", b"HMSG ")):
+            assert line and not line.startswith(b"-ERR"), line
+        kind, subject, _, *sizes = line.split()
+        command = b" ".join([kind.replace(b"MSG", b"PUB"), subject, *sizes])
+        return command + b"\r\n" + self._input.read(int(sizes[-1]) + 2)
 
     def request(self, subject, body):
         self.send(b"SUB reply 9\r\nPUB %s reply %d\r\n%s\r\n" % (subject, len(body), body))
@@ -298,3 +306,22 @@ def test_permissions(tmp_path, is_permitted):
             assert not load.saved
         assert "Permissions Violation" not in load.server.log
     assert log.read_text().count("Publish Violation") == (0 if is_permitted else 1)
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+def test_late_copy_of_a_deleted_stream_does_not_reach_its_successor(tmp_path, is_plain):
+    with (
+        Nats(tmp_path / "nats") as nats,
+        Server(tmp_path / "server", {"nats.servers": [nats.url]}, embedded=False) as server,
+        closing(Connection(nats, has_headers=True)) as connection,
+    ):
+        api = server.api()
+        connection.send(b"SUB s 1\r\nSUB ready 2\r\nPUB ready 0\r\n\r\n")
+        connection.receive()
+        publish(api, create(api, "s", natsPlain={"value": is_plain}), b"old")
+        copy = connection.receive_as_publish()
+        api.DeleteStream(api_pb2.DeleteStreamRequest(name="s"), timeout=TIMEOUT)
+        create(api, "s")
+        connection.send(copy + b"PUB s 3\r\nnew\r\n")
+        (first,) = take(subscribe(api, "s", startPosition=api_pb2.EARLIEST), 1)
+        assert first.value == b"new"

@@ -77,8 +77,8 @@ async def wait_until(call: TaskCall, condition: Callable[[], bool]) -> None:
         responses.awaited = False
 
 
-async def wait_finished(parts: Collection[Part | None]) -> None:
-    while any(part and not part.is_finished for part in parts):  # noqa: ASYNC110
+async def wait_finished(parts: Collection[Part]) -> None:
+    while not all(part.is_finished for part in parts):  # noqa: ASYNC110
         await trio.sleep(PART_POLL_INTERVAL)
 
 

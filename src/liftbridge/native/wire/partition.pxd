@@ -28,6 +28,8 @@ cdef class PartitionSink(SubscriptionSink):
     cdef size_t private_length
     cdef bytes plain_mark
     cdef const uint8_t* plain_data
+    cdef bytes predecessor  # its id, followed by the mark of its plain copies
+    cdef const uint8_t* predecessor_id
     cdef public object is_answered_by
     cdef tuple cause  # the value of `refusal`
     cdef Refusal closed  # its encoded form
@@ -71,6 +73,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef void drop_copy(self) noexcept nogil
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil
     cdef inline bint is_private(self, const uint8_t* subject, size_t length) noexcept nogil
+    cdef inline bint is_from_predecessor(self, const IncomingMessage* message, const Delivery* raw) noexcept nogil
     cdef int other_stream_acks(self, const NatsHeader* expected, const uint8_t* subject, size_t length) except -1 nogil
     cdef int read_nats_headers(self, IncomingMessage* message, const uint8_t* block) except -1 nogil
     cdef Refusal validate(self, IncomingMessage* message) noexcept nogil

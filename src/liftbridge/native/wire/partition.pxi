@@ -184,6 +184,19 @@ cdef class PartitionSink(SubscriptionSink):
         self.private_length = len(prefix)
         self.plain_data = <const uint8_t*> PyBytes_AS_STRING(mark)
 
+    def skip_predecessor(self, bytes stream_id) -> None:
+        """Skip the copies of a deleted stream of the same name, which a slow NATS server may still deliver."""
+        self.predecessor = stream_id + plain_copy_mark(stream_id)
+        self.predecessor_id = <const uint8_t*> PyBytes_AS_STRING(self.predecessor)
+
+    cdef inline bint is_from_predecessor(self, const IncomingMessage* message, const Delivery* raw) noexcept nogil:
+        if message.envelope.mark != NULL:
+            return memcmp(message.envelope.mark, self.predecessor_id, 16) == 0
+        return self.header_size and is_plain_copy(
+            self.predecessor_id + 16, message.subject, message.subject_length, raw.data + self.header_size,
+            raw.size - self.header_size, self.header_size,
+        )
+
     @property
     def holding(self) -> bool:
         """Whether messages are buffered in memory instead of stored, as during a leader change."""
@@ -261,6 +274,9 @@ cdef class PartitionSink(SubscriptionSink):
         message.reply_length = reply_length
         message.timestamp = now
         decode_incoming(&message, payload, payload_length, self.acks.json_length > 0, &self.headers)
+        if self.predecessor_id != NULL and self.is_from_predecessor(&message, &delivery):
+            bytes_clear(&self.headers)
+            return 0
         if message.envelope.mark != NULL:
             self.take_copy(&message.envelope)  # the parser has dropped this partition's own copies
         if not self.route(&message):

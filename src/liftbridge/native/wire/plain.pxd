@@ -1,5 +1,7 @@
 cdef bytes INVALID_PLAIN_HEADER
 
+cdef bytes plain_copy_mark(bytes stream_id)
+
 
 cdef class PlainNatsRoute:
     cdef readonly bytes prefix

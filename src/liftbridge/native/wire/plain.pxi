@@ -33,6 +33,11 @@ INVALID_PLAIN_HEADER = (
 )
 
 
+cdef bytes plain_copy_mark(bytes stream_id):
+    assert len(stream_id) == 16, "the stream id must be a 16-byte UUID"
+    return b"\r\nLiftbridge-Copy-Of: %s:" % stream_id.hex().encode()
+
+
 @cython.final
 cdef class PlainNatsRoute:
     """The private subject prefix and the copy header of a stream with `nats-plain`.
@@ -43,8 +48,7 @@ cdef class PlainNatsRoute:
 
     def __init__(self, bytes prefix not None, bytes stream_id not None):
         self.prefix = prefix
-        self.mark = b"\r\nLiftbridge-Copy-Of: %s:" % stream_id.hex().encode()
-        assert len(self.mark) == PLAIN_MARK, "the stream id must be a 16-byte UUID"
+        self.mark = plain_copy_mark(stream_id)
 
     cdef void put_prefix(self, ByteBuffer* b, size_t partition) noexcept:
         put(b, PyBytes_AS_STRING(self.prefix), len(self.prefix))

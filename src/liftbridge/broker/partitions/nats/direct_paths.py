@@ -31,6 +31,8 @@ from liftbridge.native._wire import (
     copy_mark,
 )
 
+MAX_DELETED_STREAMS = 1000
+
 
 class DirectPublishRegistry:
     """The registry of direct paths, on which this server stores publishes without a round trip
@@ -42,6 +44,7 @@ class DirectPublishRegistry:
         self.copies = copies
         self._index = SubjectIndex()
         self._streams: dict[str, StreamRecord] = {}  # as they were indexed
+        self.deleted_ids: dict[str, bytes] = {}  # of the most recently deleted streams, by name
 
     def enable(self, state: ClusterState) -> None:
         """Let publishes bypass NATS, provided that every server can recognize and drop the copy that is then
@@ -57,7 +60,11 @@ class DirectPublishRegistry:
 
     def stream_deleted(self, name: str) -> None:
         self._index.remove(name)
-        self._streams.pop(name, None)
+        if (stream := self._streams.pop(name, None)) is not None:
+            self.deleted_ids.pop(name, None)
+            self.deleted_ids[name] = stream.stream_id.bytes
+            if len(self.deleted_ids) > MAX_DELETED_STREAMS:
+                del self.deleted_ids[next(iter(self.deleted_ids))]
 
     def twins(self, stream: StreamRecord, partition_id: int) -> list[tuple[StreamRoute, int]]:
         """Return the partitions of other streams whose subject is identical to that of this partition.
@@ -137,7 +144,7 @@ class DirectPublishRegistry:
         for route, partition_id in self._routes_of(subject):
             route.in_nats.add(partition_id)
 
-    def unordered_parts(self, subject: str) -> list[Part | None]:
+    def unordered_parts(self, subject: str) -> list[Part]:
         """Return the parts in flight that a message on this subject could overtake, and so must wait for."""
         lanes = (route.lanes.get(partition_id) for route, partition_id in self._routes_of(subject))
-        return [lane.last_unordered_part(None) for lane in lanes if lane is not None]
+        return [part for lane in lanes if lane is not None and (part := lane.last_unordered_part(None))]

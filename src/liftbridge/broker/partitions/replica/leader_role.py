@@ -142,6 +142,7 @@ class LeaderRole(ReplicaRole):
 
     def apply_metadata(self, metadata: PartitionRecord) -> None:
         """Apply changed partition metadata. Raises the same errors as the constructor."""
+        self._direct_path.copier.send_held()  # no copy of an erased message may leave after its erasure
         if self.followers is not None:
             self.followers.apply_metadata(metadata)
         elif len(metadata.replicas) > 1:
