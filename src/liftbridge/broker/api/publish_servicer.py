@@ -360,9 +360,8 @@ class PublishServicer(api_grpc.APIServicer):
         elif call.obstacle is PublishWaitReason.ACK_INBOX_UNCHECKED:
             assert isinstance(message, api_pb2.PublishRequest), "an append names no ack inbox"
             self._inboxes.check(message.ackInbox, context)
-            stream = self._state.streams.get(message.stream)
-            takes_lane = stream and not stream.group and self._publisher.router.lanes.carries_inboxes
-            if not (takes_lane or call.silent) and message.ackPolicy != api_pb2.NONE:
+            goes_through_nats = call.obstacle_detail
+            if goes_through_nats and not call.silent and message.ackPolicy != api_pb2.NONE:
                 connection = self._publisher.connection
                 subscriber = _AckInboxSubscriber(self._publisher.router, call)
                 try:

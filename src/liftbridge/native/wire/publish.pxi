@@ -257,6 +257,7 @@ cdef class PublishCall(InlineRequestHandler):
         if (error := check_request(request, self.kind == APPEND_CALL, route, self.table)) is not None:
             return self.refuse_if_current(request, <CallStream> found, error, failure)
         if request.inbox_length and not self.inbox_checked:
+            self.obstacle_detail = goes_through_nats(request, self.routing.lanes.lane_of(route, request.partition))
             return ACK_INBOX_UNCHECKED
         if self.upstream.is_open:
             return self.publish_valid(request, <CallStream> found, failure)
