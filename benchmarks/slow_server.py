@@ -20,7 +20,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
-import random
 import statistics
 import sys
 import tempfile
@@ -31,15 +30,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import deployments
-import grpc
 from deployments import Deployment
 from real_clients import HERE, THREE_DEFAULT, Load, build_go_load, connected
+from steady_producer import Producer, latencies
 from tables import machine_line, table
 
 from liftbridge.bench import machine
 from liftbridge.client import Move
 from liftbridge.client.sync import connect
-from liftbridge.proto import api_pb2
 
 sys.path += [str(HERE.parent / "tests" / folder) for folder in ("support", "system")]
 from chaos import machine as faulty
@@ -54,72 +52,14 @@ FAULTS: dict[str, Callable[[faulty.Machine], None]] = {
 }
 
 
-class Producer:
-    """A numbered producer. `acks` has the time at which each batch was due, and that of its ack."""
-
-    def __init__(self, address: str, stream: str, batch_size: int) -> None:
-        self.acks: list[tuple[float, float]] = []
-        self.unanswered: dict[str, tuple[api_pb2.PublishBatchRequest, float]] = {}
-        self._channel = grpc.aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)])
-        self._stream = stream
-        self._size = batch_size
-        self._queue: asyncio.Queue[api_pb2.PublishBatchRequest] = asyncio.Queue()
-
-    async def produce(self) -> None:
-        producer, began = random.getrandbits(63) + 1, time.monotonic()
-        for batch in itertools.count():
-            due = began + batch / BATCHES_PER_SECOND
-            await asyncio.sleep(due - time.monotonic())
-            request = api_pb2.PublishBatchRequest(
-                stream=self._stream,
-                partition=api_pb2.PublishRequest.PARTITION_BY_KEY,
-                ackPolicy=api_pb2.ALL,
-                producer=producer,
-                number=batch * self._size,
-                unacked=len(self.unanswered) * self._size,
-                correlationId=str(batch),
-                messages=[{"key": random.randbytes(8), "value": bytes(256)} for _ in range(self._size)],
-            )
-            self.unanswered[request.correlationId] = request, due
-            self._queue.put_nowait(request)
-
-    async def keep_calling(self) -> None:
-        method = self._channel.stream_stream(
-            "/proto.API/PublishBatches",
-            api_pb2.PublishBatchRequest.SerializeToString,
-            api_pb2.PublishBatchResponse.FromString,
-        )
-        while True:
-            queue = self._queue = asyncio.Queue()
-            for request, _ in self.unanswered.values():
-                queue.put_nowait(request)
-            with suppress(grpc.RpcError):
-                async for response in method(_drain(queue)):
-                    assert not (response.refusals or response.HasField("error")), response
-                    self.acks.append((self.unanswered.pop(response.correlationId)[1], time.monotonic()))
-            await asyncio.sleep(0.1)
-
-
-async def _drain(queue: asyncio.Queue[api_pb2.PublishBatchRequest]):
-    while True:
-        yield await queue.get()
-
-
-def _latencies(producers: list[Producer], since: float, until: float) -> list[float]:
-    """Return the milliseconds of the batches that were due in a period. Unanswered ones count until now."""
-    acks = [ack for each in producers for ack in each.acks]
-    acks += [(due, time.monotonic()) for each in producers for _, due in each.unanswered.values()]
-    return [1000 * (acked - due) for due, acked in acks if since <= due < until]
-
-
 def _p99(producers: list[Producer], since: float, until: float) -> float:
-    return statistics.quantiles(_latencies(producers, since, until), n=100)[-1]
+    return statistics.quantiles(latencies(producers, since, until), n=100)[-1]
 
 
 async def _measure(cluster: Deployment, victim: int, cause_fault: Callable[[], None], rate: int) -> list[str]:
     size = rate // BATCHES_PER_SECOND // 4
-    main = [Producer(each.address, "events", size) for each in cluster.servers]
-    other = [Producer(cluster.servers[(victim + 1) % 3].address, "elsewhere", size)]
+    main = [Producer(each.address, "events", size, BATCHES_PER_SECOND) for each in cluster.servers]
+    other = [Producer(cluster.servers[(victim + 1) % 3].address, "elsewhere", size, BATCHES_PER_SECOND)]
     works = [work() for each in main + other for work in (each.produce, each.keep_calling)]
     tasks = asyncio.gather(*works)
     await asyncio.sleep(WARM_UP_SECONDS + HEALTHY_SECONDS)
@@ -133,7 +73,7 @@ async def _measure(cluster: Deployment, victim: int, cause_fault: Callable[[], N
         await tasks
     healthy, recovered = began - HEALTHY_SECONDS, began + RECOVERY_SECONDS
     end = recovered + MEASURED_SECONDS
-    slow = 2 * max(_latencies(main, healthy, began - 1)) / 1000
+    slow = 2 * max(latencies(main, healthy, began - 1)) / 1000
     late = [acked for each in main for due, acked in each.acks if acked - due > slow and due < recovered]
     figures = (
         _p99(main, healthy, began - 1),

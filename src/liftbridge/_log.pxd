@@ -67,15 +67,22 @@ cdef class LogAppender:
     cdef public int64_t synced_offset
     cdef public uint64_t _written_bytes    # since the log was opened
     cdef public uint64_t _synced_bytes
+    cdef public uint64_t _synced_end       # the position in the active segment up to which it is synced
     cdef public uint64_t _next_checkpoint  # a sync also writes the index once the active segment has this size
-    # Set between `begin_sync` and `end_sync`: the segment, and the next offset and byte count when the sync began.
+    # Set between `begin_sync` and `end_sync`: the segment, and its next offset, the byte count and its end when the
+    # sync began.
     cdef object syncing
     cdef int64_t syncing_offset
-    cdef uint64_t syncing_bytes
+    cdef uint64_t syncing_bytes, syncing_end
+    # For the write-ahead log (`native/log/write_ahead.pxi`):
+    cdef readonly bytes identity
+    cdef readonly object _ring  # the ring, while it has synced bytes that the segments may lack
+    cdef bint syncs_directly    # the ring needs the room of those bytes
 
     cdef int64_t next_offset(self) noexcept
     cpdef int64_t append(self, BatchBuilder builder, uint64_t epoch=*) except -1
-    cpdef int _advance_synced(self, int64_t offset, uint64_t written_bytes) except -1
+    cpdef int _advance_synced(self, int64_t offset, uint64_t written_bytes, uint64_t end) except -1
+    cpdef int _release_entries(self) except -1
 
 
 cdef enum:

@@ -26,19 +26,20 @@ cimport cython
 from cpython.buffer cimport PyBUF_READ
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.memoryview cimport PyMemoryView_FromMemory
-from libc.errno cimport ENOMEM
+from libc.errno cimport EIO, ENOMEM
 from libc.math cimport INFINITY
 from libc.stdint cimport INT32_MAX, INT64_MAX, INT64_MIN, UINT32_MAX, UINT64_MAX
 from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memset
-from posix.unistd cimport close
+from posix.unistd cimport close, pread
 
 import os
 import threading
 import time
 from bisect import bisect_left
 from importlib import import_module
+from itertools import islice
 from struct import Struct
 
 include "native/shared/filter_rules.pxi"
@@ -832,6 +833,7 @@ include "native/log/digest.pxi"
 include "native/log/original.pxi"
 include "native/log/summary.pxi"
 include "native/log/sync.pxi"
+include "native/log/write_ahead.pxi"
 include "native/log/flusher.pxi"
 include "native/log/tail.pxi"
 include "native/log/watch.pxi"

@@ -17,7 +17,6 @@ os.write(file, b"one"); os.writev(file, [b"two", b"three"]); os.pwrite(file, b"X
 os.pwritev(file, [b"four", b"five"], 9000); os.pwritev(os.dup(file), [b"six"], 100, 0)
 os.ftruncate(file, 8000); os.lseek(file, 10, os.SEEK_SET); os.write(file, b"seven")
 os.fsync(file); os.fdatasync(file); os.fsync(fd)
-import ctypes; ctypes.CDLL(None).syncfs(fd)
 os.posix_fallocate(file, 0, 20_000); os.truncate("a/x", 15_000); os.truncate(file, 14_000)
 os.rename("a/x", "a/y"); os.replace("a/y", "a/z"); os.rename("a/z", "a/x", src_dir_fd=fd, dst_dir_fd=fd)
 Path("a/b/t").write_bytes(b"hello"); Path("a/b/t").write_bytes(b"again")

@@ -358,32 +358,6 @@ def test_directories_of_a_killed_process_become_durable(machine, scratch, made):
         assert disk.lose_power(seed, Order.PREFIX) == {"a": None, "a/b": None, "a/b/c": None}
 
 
-@pytest.mark.parametrize("order", Order)
-def test_logs_synced_by_one_syncfs_survive(machine, scratch, order):
-    logs, messages = 10, 3
-    root = empty(scratch / "root")
-    disk, without_syncfs = Disk(root), Disk(root)
-    ended = machine.run("flush", root, plan(CALLS), logs=logs, messages=messages)
-    assert ended.answer == [messages] * logs
-    for event in ended.events:
-        disk.apply(event)
-        if event.kind is not Kind.SYNC_FILE_SYSTEM:
-            without_syncfs.apply(event)
-
-    def survivors(model, seed):
-        left = scratch / "left"
-        shutil.rmtree(left, ignore_errors=True)
-        materialise(model.lose_power(seed, order), left)
-        for number in range(logs):
-            with closing(open_log(left / str(number), power_lost=True)) as log:
-                yield numbers(read_all(log))
-
-    everything = [list(range(messages))] * logs
-    assert all(list(survivors(disk, seed)) == everything for seed in range(5))
-    # The logs did not get a sync each: without the call, the same journal loses messages.
-    assert any(list(survivors(without_syncfs, seed)) != everything for seed in range(5))
-
-
 # ---- what the tests would notice ----
 
 

@@ -19,7 +19,8 @@ from virtual_cluster.servers import (
 )
 from virtual_cluster.steps import STREAM, wait_healthy
 
-from liftbridge.broker.datadir.manifest import load_manifest, log_key
+from liftbridge.broker.datadir.manifest import load_manifest
+from liftbridge.log.files import log_key
 
 VALUES = [(b"order-%02d" % number).ljust(200) for number in range(20)]
 

@@ -2,7 +2,8 @@
 
 A `Log` (`log.py`) consists of `writer.py`, `reader.py` and `maintenance.py`, which covers retention,
 truncation, compaction, erasure and repair. `recovery.py` opens it and compares it with `manifest.py`.
-`flusher.py` syncs all logs of a process. `inspect.py` reads the files independently, for `liftbridge log`.
+`flusher.py` syncs all logs of a process, many of them at once through `write_ahead.py`. `inspect.py` reads
+the files independently, for `liftbridge log`.
 """
 
 from liftbridge._log import BatchBuilder, CorruptBatchError, ReceivedBatches, differing_digests, xxh64
@@ -27,6 +28,7 @@ from liftbridge.log.recovery import DamagedLogRange, has_log_files
 from liftbridge.log.resources import SharedLogResources
 from liftbridge.log.set_aside import KEPT_DAYS, discard_log
 from liftbridge.log.throttle import DiskBandwidthThrottle
+from liftbridge.log.write_ahead import WriteAheadLog
 
 __all__ = [
     "Log",
@@ -44,6 +46,7 @@ __all__ = [
     "BatchBuilder",
     "ReceivedBatches",
     "GroupCommitFlusher",
+    "WriteAheadLog",
     "delete_log",
     "discard_log",
     "KEPT_DAYS",

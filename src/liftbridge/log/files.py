@@ -1,4 +1,4 @@
-"""Names the files of a log, and syncs, replaces and deletes them durably (see `util/durable_files.py`)."""
+"""Names the files of logs, and syncs, replaces and deletes them durably (see `util/durable_files.py`)."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import errno
 import os
 import shutil
 import sys
-from collections.abc import Iterable
+import uuid
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import TypeAlias
 
 from liftbridge.util.durable_files import replace_file, sync_directory, sync_file
 from liftbridge.util.sync_progress import record_sync
@@ -22,6 +24,24 @@ DERIVED_SUFFIXES = (SUMMARY_SUFFIX, KEYS_SUFFIX)  # of the files in `derived_blo
 FAILED_SYNC_NAME = "sync-failed"
 FILE_MODE = 0o640
 READ_CHUNK_BYTES = 1 << 20
+
+LogKey: TypeAlias = tuple[uuid.UUID, int]  # a stream and a partition
+
+
+def log_directory(data_dir: Path, key: LogKey) -> Path:
+    return data_dir / "streams" / str(key[0]) / str(key[1])
+
+
+def log_key(directory: Path) -> LogKey | None:
+    """Return the partition that the path of a log names, or None."""
+    try:
+        return uuid.UUID(directory.parent.name), int(directory.name)
+    except ValueError:
+        return None
+
+
+def stored_logs(data_dir: Path) -> Iterator[LogKey]:
+    return filter(None, map(log_key, data_dir.glob("streams/*/*")))
 
 
 def segment_path(directory: Path, base_offset: int) -> Path:

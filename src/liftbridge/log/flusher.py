@@ -15,9 +15,10 @@ starts at the end of that cycle. Output that the callbacks produce is sent after
 append and its ack there is thus only the sync and one thread handoff in each direction, and no task has to be
 woken. The `run` task starts all other syncs.
 
-Nearly always, only the active segment of a log has to be synced. A thread in C does that for all such logs of
-a flush (`SyncThread`), and the poller detects its completion like any readable socket. Worker threads serve
-the logs that have a new segment or an index to write, and all logs on systems without a poller.
+If several logs of a flush have small unsynced tails, one sync of the write-ahead log covers them all
+(`write_ahead.py`). Of the other logs, nearly always only the active segment has to be synced. A thread in C
+syncs these files (`SyncThread`), and the poller detects its completion like any readable socket. Worker
+threads serve the logs that have a new segment or an index to write, and all on systems without a poller.
 
 Invariants: a callback runs in the thread of the event loop, after a sync that covers everything that was
 appended before the request. One sync runs at a time. Cancellation waits for running syncs and keeps all
@@ -26,6 +27,7 @@ pending requests, which `drain` then serves.
 
 from __future__ import annotations
 
+import errno
 import time
 from collections.abc import Callable
 from functools import partial
@@ -34,7 +36,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from liftbridge._log import PARALLEL_SYNCS, FlushScheduler, SyncThread
+from liftbridge._log import PARALLEL_SYNCS, FlushScheduler, SyncThread, WriteAheadRing
+from liftbridge.log.files import sync_data
 from liftbridge.net.poller import SocketPoller, current_poller
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.util.sync_progress import SyncProgress
@@ -42,13 +45,14 @@ from liftbridge.util.sync_progress import SyncProgress
 if TYPE_CHECKING:
     from outcome import Outcome
 
+    from liftbridge.log.write_ahead import WriteAheadLog
     from liftbridge.log.writer import LogWriter
 
 DoneCallback = Callable[[int], None]
 FailureCallback = Callable[[Exception], None]
 _Callbacks = dict[tuple[DoneCallback, FailureCallback], None]
 _Requests = dict["LogWriter", _Callbacks]
-_Results = list[int | Exception]
+_Results = list[int | Exception | None]
 
 
 class GroupCommitFlusher(FlushScheduler):
@@ -66,8 +70,8 @@ class GroupCommitFlusher(FlushScheduler):
     _read_cycle: ReadCycle
     _requests: _Requests
 
-    def __init__(self, read_cycle: ReadCycle | None = None) -> None:
-        super().__init__(read_cycle or ReadCycle(), SyncProgress())
+    def __init__(self, read_cycle: ReadCycle | None = None, write_ahead: WriteAheadLog | None = None) -> None:
+        super().__init__(read_cycle or ReadCycle(), SyncProgress(), write_ahead)
         self._wake = trio.Event()
         self._unexpected_error: BaseException | None = None
 
@@ -144,14 +148,19 @@ class GroupCommitFlusher(FlushScheduler):
 
     def _begin_in_workers(self, logs: list[LogWriter]) -> None:
         for start in range(min(PARALLEL_SYNCS, len(logs))):
-            share = logs[start::PARALLEL_SYNCS]
-            taken = {log: self._requests[log] for log in share}
-            deliver = partial(self._deliver, trio.lowlevel.current_trio_token(), taken)
-            trio.lowlevel.start_thread_soon(partial(_sync_all, share, self.progress), deliver)
-            for log in share:
-                del self._requests[log], self._due[log]
-            self._running += 1
-            self._count_threads(1)
+            self._begin_in_worker(logs[start::PARALLEL_SYNCS], partial(_sync_all, self.progress))
+
+    def _begin_frame_in_worker(self, ring: WriteAheadRing, logs: list[LogWriter]) -> None:
+        self._begin_in_worker(logs, partial(_sync_frame, ring, self.progress))
+
+    def _begin_in_worker(self, logs: list[LogWriter], sync: Callable[[list[LogWriter]], _Results]) -> None:
+        taken = {log: self._requests[log] for log in logs}
+        deliver = partial(self._deliver, trio.lowlevel.current_trio_token(), taken)
+        trio.lowlevel.start_thread_soon(partial(sync, logs), deliver)
+        for log in logs:
+            del self._requests[log], self._due[log]
+        self._running += 1
+        self._count_threads(1)
 
     def _count_threads(self, change: int) -> None:
         if self._poller is not None:
@@ -176,7 +185,23 @@ class GroupCommitFlusher(FlushScheduler):
         token.run_sync_soon(end)
 
 
-def _sync_all(logs: list[LogWriter], progress: SyncProgress) -> _Results:
+def _sync_frame(ring: WriteAheadRing, progress: SyncProgress, logs: list[LogWriter]) -> _Results:
+    """Sync logs through the write-ahead log, and directly those that it does not take."""
+    results: dict[LogWriter, int | Exception | None] = {}
+    if copied := ring.begin_frame(logs):
+        error = 0
+        try:
+            with progress.counting():
+                sync_data(ring.fd)
+        except OSError as failure:
+            error = failure.errno or errno.EIO
+        results.update(zip(copied, ring.end_frame(copied, error), strict=True))
+    rest = [log for log in logs if log not in results]
+    results.update(zip(rest, _sync_all(progress, rest), strict=True))
+    return [results[log] for log in logs]
+
+
+def _sync_all(progress: SyncProgress, logs: list[LogWriter]) -> _Results:
     results: _Results = []
     for log in logs:
         try:

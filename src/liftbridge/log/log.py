@@ -106,6 +106,8 @@ class Log(LogOffsets):
         """
         codecs = SegmentCodecFactory(stream_id, partition, options, keyring)
         shared = shared or SharedLogResources()
+        if shared.write_ahead is not None:
+            shared.write_ahead.forget((stream_id, partition))
         recover_files = partial(
             recover,
             directory,

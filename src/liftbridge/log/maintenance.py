@@ -6,8 +6,8 @@ new start or end of the log before any file is deleted (`promise.py`).
 Threads: all methods that change something block, and belong in worker threads. Appends and reads continue
 meanwhile. Only one of these methods runs at a time.
 
-Locks are taken in this order: that of `LogMaintenance`, `LogReader.opening`, `LogWriter.sync_lock`, and
-`LogState.lock`.
+Locks are taken in this order: that of `LogMaintenance`, `LogReader.opening`, that of `WriteAheadLog`,
+`LogWriter.sync_lock`, and `LogState.lock`.
 
 Tests: tests/log/test_log_retention.py, tests/core/test_epochs.py.
 """
@@ -409,21 +409,45 @@ class LogMaintenance:
                 if self._state.keys is not None and self._state.keys.complete_from and not self._state.failed:
                     self._index_keys(everything=True)
 
+    def _ends_at_or_before(self, offset: int) -> bool:
+        """Return whether a truncation would remove nothing. The caller holds the state's lock."""
+        self._state.check_usable()
+        active = self._writer.open_active()
+        return offset > active.next_offset or (
+            offset == active.next_offset
+            and active.end > SEGMENT_HEADER_BYTES
+            and truncation_boundary(active, offset)[0] == active.end
+            and all(start < offset for _, start in self._state.promise.hidden_epochs)
+        )
+
+    @contextmanager
+    def _replacing_end(self) -> Iterator[None]:
+        """Hold `sync_lock` and the state's lock, while the write-ahead log has no entry of this log."""
+        state = self._state
+        write_ahead = state.shared.write_ahead
+        while True:
+            self._forget_write_ahead()
+            with self._writer.sync_lock, state.lock:
+                state.check_usable()
+                if write_ahead is None or not write_ahead.has_entries((state.stream_id, state.partition)):
+                    yield
+                    return
+
+    def _forget_write_ahead(self) -> None:
+        state = self._state
+        if state.shared.write_ahead is not None:
+            state.shared.write_ahead.forget((state.stream_id, state.partition))
+
     def _truncate(self, offset: int) -> int:
         state = self._state
         writer = self._writer
         keys = self._keys
-        with writer.sync_lock, state.lock:
-            state.check_usable()
-            active = writer.open_active()
-            offset = max(offset, state.segments.start)
-            if offset > active.next_offset or (
-                offset == active.next_offset
-                and active.end > SEGMENT_HEADER_BYTES
-                and truncation_boundary(active, offset)[0] == active.end
-                and all(start < offset for _, start in state.promise.hidden_epochs)
-            ):
-                return active.next_offset
+        offset = max(offset, state.segments.start)
+        with state.lock:
+            if self._ends_at_or_before(offset):
+                return state.segments.active.next_offset
+        with self._replacing_end():
+            writer.open_active()
             if any(last >= offset for last, *_ in state.erased_keys.entries):
                 forget_erased_keys(state.directory)
             if keys is not None:
@@ -456,8 +480,7 @@ class LogMaintenance:
         with self._lock:
             self._delete_removed()  # what a failed retention has left would become part of the new log
         self.truncate(state.segments.start)
-        with self._lock, writer.sync_lock, state.lock:
-            state.check_usable()
+        with self._lock, self._replacing_end():
             try:
                 fresh = begin_anew(state, offset)
             except OSError as error:
@@ -621,6 +644,8 @@ class LogMaintenance:
             if keys is not None:
                 of_keys = erase_keys(state, keys, partial(self._rewriting, throttle))
             done = self._erase([each for each in offsets if each < end], throttle)
+            if last >= 0:  # even if retention or compaction has removed the records from the segments
+                self._forget_write_ahead()
             if of_keys.damaged:
                 done.gone = [each for each in done.gone if each < of_keys.damaged[0]]
             return ErasureResult(done.gone, of_keys.removed + done.removed, of_keys.damaged + done.damaged)

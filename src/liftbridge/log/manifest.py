@@ -13,6 +13,7 @@ the number of logs. Integers are little-endian:
              Kind 0 removes the entry, and kind 1 changes only these three numbers. Kind 2 continues:
              i64 start, u8 trusted, u32 number of epochs, u32 number of accepted ranges,
              the epochs (i64 epoch, i64 first offset), the ranges (i64 first offset, i64 next offset)
+             Kind 3 has the id of the write-ahead log in place of the UUID, or zeros if none is in use.
 
 Invariants:
 - Every prefix of the frames describes an earlier state of the logs.
@@ -33,20 +34,18 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from liftbridge._log import crc32c
 from liftbridge.core.epochs import Epochs
 from liftbridge.core.offset_ranges import OffsetRanges
-from liftbridge.log.files import is_disk_full, sync_data
+from liftbridge.log.files import LogKey, is_disk_full, sync_data
 from liftbridge.util.durable_files import replace_file, sync_directory, write_all
 
 MANIFEST_FILE = "manifest"
 UNKNOWN_START = -1
 # The file is replaced when its appended frames exceed both this size and that of its first frame.
 MAX_APPENDED_BYTES = 256 << 10
-
-LogKey: TypeAlias = tuple[uuid.UUID, int]
 
 _MAGIC = b"LBMANIF1"
 _FRAME = struct.Struct("<II")
@@ -56,7 +55,7 @@ _DETAILS = struct.Struct("<q?II")
 _PAIR = struct.Struct("<qq")
 _HEADER = struct.Struct("<8s24sI")
 _JOURNAL_END = struct.Struct("<QQQ")
-_REMOVED, _PROGRESS, _COMPLETE = range(3)
+_REMOVED, _PROGRESS, _COMPLETE, _WRITE_AHEAD = range(4)
 
 
 class ManifestEntry(NamedTuple):
@@ -90,6 +89,7 @@ class JournalEnd(NamedTuple):
 
 
 NO_JOURNAL_END = JournalEnd()
+_Change = tuple[int, LogKey, ManifestEntry | None]  # the kind of an entry, and its content
 
 
 @dataclass
@@ -104,6 +104,7 @@ class ManifestContent:
     is_torn: bool = False
     is_damaged: bool = False
     journal: JournalEnd = NO_JOURNAL_END
+    write_ahead_id: bytes = b""
 
 
 class Manifest:
@@ -113,6 +114,7 @@ class Manifest:
         revision: the revision of the data directory, by which an outdated copy of the file is recognized.
         is_intact: whether the file could be trusted at the start. Then a log without an entry is a new one.
         journal: how far the metadata journal must reach.
+        write_ahead_id: the id of the write-ahead log that the logs depend on, or b"".
     """
 
     def __init__(
@@ -128,6 +130,7 @@ class Manifest:
         self.revision = revision
         self.is_intact = is_intact
         self.journal = journal
+        self.write_ahead_id = self._stored_write_ahead_id = b""
         self._entries = dict(entries or {})
         self._changed: dict[LogKey, int] = {}  # the kind of entry that the next frame needs
         self._torn: set[LogKey] = set()
@@ -161,6 +164,19 @@ class Manifest:
         The file does not have the reason, so the next process treats such an entry like a lost one.
         """
         return key in self._torn
+
+    def distrust(self, keys: Iterable[LogKey]) -> None:
+        """Stop trusting logs that may have been longer than their files. That is durable after a `flush`."""
+        with self._lock:
+            for key in keys:
+                self._entries[key] = self.promise_of(key)._replace(trusted=False)
+                self._changed[key] = _COMPLETE
+                self._torn.discard(key)
+
+    def set_write_ahead_id(self, file_id: bytes) -> None:
+        """Record which write-ahead log is in use. That is durable after the next `flush`."""
+        with self._lock:
+            self.write_ahead_id = file_id
 
     def put(self, key: LogKey, entry: ManifestEntry) -> None:
         """Set an entry. It is durable after the next `flush`."""
@@ -199,7 +215,7 @@ class Manifest:
 
     @property
     def needs_flush(self) -> bool:
-        return bool(self._changed) or not self._size
+        return bool(self._changed) or not self._size or self.write_ahead_id != self._stored_write_ahead_id
 
     def flush(self, revision: int = 0) -> None:
         """Make all changes durable, and with them a new `revision`. Blocks. Raises OSError.
@@ -245,6 +261,7 @@ class Manifest:
             with self._lock:
                 changes = [(kind, key, self._entries.get(key)) for key, kind in self._changed.items()]
                 self._changed = {}
+                changes += self._write_ahead_changes(self._stored_write_ahead_id)
             frame = self._next_frame(changes)
             write_all(fd, frame, size)
             sync_data(fd)
@@ -255,16 +272,22 @@ class Manifest:
 
     def _replace(self, path: Path) -> None:
         with self._lock:
-            entries = dict(self._entries)
+            changes: list[_Change] = [(_COMPLETE, *each) for each in self._entries.items()]
             self._changed = {}
+            changes += self._write_ahead_changes(b"")
         journal = self.journal
-        content = _encode_header(journal) + self._next_frame((_COMPLETE, *each) for each in entries.items())
+        content = _encode_header(journal) + self._next_frame(changes)
         replace_file(path, content, sync=sync_data, clean_up_on=(OSError,))
         if self.journal != journal:  # `record_journal` may have written to the old file
             self._write_header()
         self._size = self._first_size = len(content)
 
-    def _next_frame(self, changes: Iterable[tuple[int, LogKey, ManifestEntry | None]]) -> bytes:
+    def _write_ahead_changes(self, before: bytes) -> list[_Change]:
+        """Return the entry that a file with the id `before` needs. Earlier releases cannot read it."""
+        file_id = self._stored_write_ahead_id = self.write_ahead_id
+        return [] if file_id == before else [(_WRITE_AHEAD, (uuid.UUID(bytes=file_id or bytes(16)), 0), None)]
+
+    def _next_frame(self, changes: Iterable[_Change]) -> bytes:
         parts = [_REVISION.pack(self.revision)]
         for kind, (stream_id, partition), entry in changes:
             parts.append(_ENTRY.pack(kind, stream_id.bytes, partition, *(entry or ManifestEntry())[:3]))
@@ -329,6 +352,8 @@ def _apply_frame(content: ManifestContent, body: bytes) -> bool:
             position = position + _ENTRY.size
             if kind == _REMOVED:
                 entries.pop(key, None)
+            elif kind == _WRITE_AHEAD:
+                content.write_ahead_id = stream_id if any(stream_id) else b""
             elif kind == _PROGRESS:
                 entries[key] = ManifestEntry(committed, synced, timestamp, *entries[key][3:])
             elif kind == _COMPLETE:

@@ -21,7 +21,8 @@ from pathlib import Path
 
 from liftbridge.core.epochs import Epochs
 from liftbridge.core.offset_ranges import OffsetRanges, overlap
-from liftbridge.log.manifest import LogKey, Manifest, ManifestEntry
+from liftbridge.log.files import LogKey
+from liftbridge.log.manifest import Manifest, ManifestEntry
 from liftbridge.log.migration import remove_old_notes
 
 

@@ -9,6 +9,7 @@ from liftbridge.log.clock import TimestampCorrector
 from liftbridge.log.manifest import Manifest
 from liftbridge.log.open_files import OpenLogFileLimiter
 from liftbridge.log.segments import OpenSegmentCache
+from liftbridge.log.write_ahead import WriteAheadLog
 
 T = TypeVar("T")
 
@@ -18,15 +19,16 @@ class WithReserve(Protocol):
 
 
 class SharedLogResources:
-    """The manifest, the known errors of the machine's clock, and the limits on open segments.
+    """The manifest, the write-ahead log if any, the known errors of the clock, and limits on open segments.
 
     Attributes:
         with_reserve: runs a small write that has to precede a removal, and finds room for it on a full disk.
         may_shift: returns whether the format of the data directory allows `segment_shift.py`.
     """
 
-    def __init__(self, manifest: Manifest | None = None) -> None:
+    def __init__(self, manifest: Manifest | None = None, write_ahead: WriteAheadLog | None = None) -> None:
         self.manifest = manifest or Manifest()
+        self.write_ahead = write_ahead
         self.clock = TimestampCorrector()
         self.open_files = OpenLogFileLimiter()
         self.open_segments = OpenSegmentCache()

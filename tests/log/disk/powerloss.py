@@ -13,7 +13,7 @@ rename within a directory is one change. How independent all of this is depends 
 - ANY: any subset of the changes of a directory.
 
 A failed sync may have dropped what it could not write, and the kernel takes the pages for clean afterwards:
-until the power goes, no later sync makes that file's doubtful bytes durable.
+until the power goes, no later sync makes that file's doubtful bytes durable, unless they are written again.
 
 Invariant: with the same journal, cut and seed the same files come out.
 """
@@ -50,8 +50,7 @@ class Kind(IntEnum):
     SYNC = 10
     SYNC_DIRECTORY = 11
     NOTE = 12
-    SYNC_FILE_SYSTEM = 13
-    LINK = 14
+    LINK = 13
 
 
 class Order(Enum):
@@ -121,7 +120,8 @@ class _Change:
 class _File:
     durable: bytes = b""
     pending: list[_Change] = field(default_factory=list)
-    failed: bool = False  # a sync failed; nothing becomes durable any more
+    failed: bool = False  # a sync failed
+    dropped: int = 0  # how many of the pending changes no sync covers any more
 
     def sizes(self) -> list[int]:
         """The size after each number of changes."""
@@ -143,6 +143,9 @@ class _File:
         if not self.failed:
             self.durable = self.content()
             self.pending.clear()
+        elif self.pending[self.dropped :]:
+            self.durable = _File(self.durable, self.pending[self.dropped :]).content()
+            self.dropped = len(self.pending)
 
     def page(self, number: int, changes: list[_Change]) -> bytearray:
         content = bytearray(self.durable[number * PAGE : (number + 1) * PAGE].ljust(PAGE, b"\0"))
@@ -266,8 +269,6 @@ class Disk:
             self._file(event.inode).pending.append(_Change(event.position, data))
         elif event.kind in (Kind.SYNC, Kind.SYNC_DIRECTORY):
             self._sync(event)
-        elif event.kind is Kind.SYNC_FILE_SYSTEM:
-            self._sync_file_system(event)
         else:
             self._name(event)
 
@@ -281,17 +282,11 @@ class Disk:
         if event.error:
             if isinstance(node, _File):
                 node.failed = True
+                node.dropped = len(node.pending)
             return
         if isinstance(node, _Directory) and node.pending:
             self._committed = max(self._committed, node.pending[-1].order)
         node.sync()
-
-    def _sync_file_system(self, event: Event) -> None:
-        """Sync every file and directory. A failed syncfs syncs nothing; each file's own sync then decides."""
-        if not event.error:
-            self._committed = self._order
-            for node in self._nodes.values():
-                node.sync()
 
     def _name(self, event: Event) -> None:
         self._order += 1

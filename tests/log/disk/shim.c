@@ -27,10 +27,7 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
-#include <sys/sysmacros.h>
 #include <sys/uio.h>
-#include <sys/utsname.h>
-#include <sys/vfs.h>
 #include <unistd.h>
 
 /* musl defines the names with 64 as macros for those without. */
@@ -51,8 +48,7 @@
 _Static_assert(sizeof(off_t) == 8, "offsets must have 64 bits");
 
 /* Kinds of calls, and of events in the journal; powerloss.py has the same numbers. */
-enum { OPEN, READ, CREATE, WRITE, RESIZE, ALLOCATE, RENAME, UNLINK, MKDIR, RMDIR, SYNC, SYNC_DIRECTORY, NOTE,
-       SYNC_FILE_SYSTEM, LINK };
+enum { OPEN, READ, CREATE, WRITE, RESIZE, ALLOCATE, RENAME, UNLINK, MKDIR, RMDIR, SYNC, SYNC_DIRECTORY, NOTE, LINK };
 
 enum { NOTHING, FAIL, SHORT, KILL_BEFORE, KILL_AFTER, KILL_TORN };
 
@@ -75,7 +71,6 @@ static struct {
 static char root[PATH_MAX];
 static size_t root_length;
 static int journal = -1;
-static int favours_syncfs; /* see disk_favour_syncfs */
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 
 /* The function of the C library. Each use keeps the address, because dlsym takes longer than most calls. */
@@ -242,12 +237,6 @@ void disk_plan(unsigned kinds, long at, int action, int error, int onwards)
     pthread_mutex_unlock(&lock);
 }
 
-/* From now on, report a machine on which the log chooses syncfs: a recent kernel, ext4, and no dirty pages. */
-void disk_favour_syncfs(void)
-{
-    favours_syncfs = 1;
-}
-
 /* How many calls of the plan's kinds there were. */
 long disk_calls(void)
 {
@@ -264,20 +253,9 @@ void disk_note(const char *text, size_t length)
 
 /* ---- opening ---- */
 
-static int open_idle_meminfo(void)
-{
-    static const char text[] = "\nDirty: 0 kB\nWriteback: 0 kB\n";
-    int fd = memfd_create("meminfo", MFD_CLOEXEC);
-    if (fd < 0 || REAL(pwrite)(fd, text, sizeof text - 1, 0) < 0)
-        die("/proc/meminfo cannot be simulated");
-    return fd;
-}
-
 static int open_file(int directory, const char *path, int flags, mode_t mode)
 {
     char buffer[PATH_MAX];
-    if (favours_syncfs && strcmp(path, "/proc/meminfo") == 0)
-        return open_idle_meminfo();
     const char *name = path_at(directory, path, buffer);
     if (name == NULL || (flags & O_TMPFILE) == O_TMPFILE) /* a file without a name does not survive */
         return REAL(openat)(directory, path, flags, mode);
@@ -658,48 +636,6 @@ int fdatasync(int fd)
     char buffer[PATH_MAX];
     return path_of(fd, buffer) == NULL ? REAL(fdatasync)(fd) : fsync(fd);
 }
-
-int syncfs(int fd)
-{
-    char buffer[PATH_MAX];
-    if (path_of(fd, buffer) == NULL)
-        return REAL(syncfs)(fd);
-    int action = judge(SYNC_FILE_SYSTEM);
-    int rc = fails(action) ? -1 : 0;
-    record(SYNC_FILE_SYSTEM, 0, 0, rc ? (uint32_t)errno : 0, NULL, 0, NULL, 0);
-    return (int)finish(action, rc);
-}
-
-int uname(struct utsname *system)
-{
-    int rc = REAL(uname)(system);
-    if (favours_syncfs)
-        strcpy(system->release, "5.17.0");
-    return rc;
-}
-
-int fstatfs(int fd, struct statfs *system)
-{
-    int rc = REAL(fstatfs)(fd, system);
-    if (favours_syncfs)
-        system->f_type = 0xEF53; /* ext4 */
-    return rc;
-}
-
-#ifdef __GLIBC__
-int fstatfs64(int fd, struct statfs64 *system)
-{
-    return fstatfs(fd, (struct statfs *)system);
-}
-
-int fstat64(int fd, struct stat64 *status)
-{
-    int rc = fstatat64(fd, "", status, AT_EMPTY_PATH);
-    if (favours_syncfs && major(status->st_dev) == 0)
-        status->st_dev = makedev(8, minor(status->st_dev)); /* a block device, even in tmpfs or a container */
-    return rc;
-}
-#endif
 
 /* ---- what is not modelled ---- */
 

@@ -22,14 +22,15 @@ from typing import Any
 import compaction_helpers  # noqa: F401 - for `run_code`, which would import it in every fork
 import repair_helpers  # noqa: F401
 import trio
-from log_helpers import MEMORY, numbered, open_log
+from log_helpers import MEMORY
 
 import liftbridge.log.maintenance
 import liftbridge.log.recovery
 import liftbridge.log.writer
+from disk import write_ahead
 from disk.workload import EVERYTHING, OPTIONS, Workload, note_nothing
 from disk.writer import write
-from liftbridge.log import GroupCommitFlusher, LogDamagedError
+from liftbridge.log import LogDamagedError
 from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.promise import LogPromise
 from liftbridge.log.writer import LogWriter
@@ -99,25 +100,13 @@ def run_code(root: str, journal: str, plan: list[int], code: str) -> Any:
     return {"calls": calls(), "result": names["result"]}
 
 
-def run_flush(root: str, journal: str, plan: list[int], logs: int, messages: int) -> list[Any]:
-    """Append to several logs and let the flusher sync them together. Return what it reports for each."""
+def run_write_ahead(root: str, journal: str, plan: list[int], mutant: str = "", **arguments: Any) -> Any:
+    """Run a script of `write_ahead.py` on the data directory `root`."""
+    if mutant:
+        write_ahead.MUTANTS[mutant](setattr)
     start_disk(root, journal, plan)
-    _SHIM.disk_favour_syncfs()
-    opened = [open_log(Path(root) / str(number)) for number in range(logs)]
-    reported: list[Any] = []
-
-    async def flush() -> None:
-        flusher = GroupCommitFlusher()
-        async with trio.open_nursery() as nursery:
-            await nursery.start(flusher.run)
-            for log in opened:
-                log.writer.append(numbered(0, messages))
-                flusher.request(log.writer, reported.append, reported.append)
-            await flusher.drain()
-            nursery.cancel_scope.cancel()
-
-    trio.run(flush)
-    return reported
+    trio.run(write_ahead.Workload(Path(root), note, **arguments).run)
+    return {"calls": calls()}
 
 
 # ---- logs that are broken on purpose: the tests have to notice each ----
@@ -214,7 +203,7 @@ MUTANTS: dict[str, Callable[[], None]] = {
 TASKS: dict[str, Callable[..., Any]] = {
     "script": run_script,
     "code": run_code,
-    "flush": run_flush,
+    "write-ahead": run_write_ahead,
     "write": write,
 }
 

@@ -16,7 +16,6 @@ from liftbridge.broker.datadir.identity import LOCK_FILE
 from liftbridge.broker.datadir.manifest import (
     complete_migration,
     load_manifest,
-    log_key,
     mark_unrecorded,
     promised_logs,
 )
@@ -28,11 +27,12 @@ from liftbridge.core.offset_ranges import joined
 from liftbridge.log.accept_loss import RepairedSegment, repair
 from liftbridge.log.encryption_keys import MasterKeyring, key_of, unwrap
 from liftbridge.log.errors import LogError
+from liftbridge.log.files import LogKey, log_key
 from liftbridge.log.header import KEY_SLOTS
 from liftbridge.log.inspect import InspectionFinding, LogInspector, is_segment_name
 from liftbridge.log.inspection_results import InspectedBatch, InspectedSegment
 from liftbridge.log.layout import HEADER_BLOCK, ParsedLogRecord, parse_records
-from liftbridge.log.manifest import LogKey, Manifest
+from liftbridge.log.manifest import Manifest
 from liftbridge.log.segments import PassThroughCodecFactory
 from liftbridge.log.set_aside import is_set_aside
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -31,10 +31,10 @@ from liftbridge.broker.datadir.revision import stored_revision
 from liftbridge.core.metadata.features import MANIFEST_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log import has_log_files
+from liftbridge.log.files import LogKey, log_directory, log_key, stored_logs
 from liftbridge.log.manifest import (
     MANIFEST_FILE,
     UNKNOWN_START,
-    LogKey,
     Manifest,
     ManifestEntry,
     read_manifest,
@@ -69,7 +69,10 @@ def load_manifest(data_dir: Path) -> Manifest:
         if not is_intact:  # retention may have advanced the start since
             entries[key] = entries[key]._replace(start=UNKNOWN_START, trusted=False)
     revision = max(revision, content.revision)
-    return Manifest(path, entries, revision=revision, is_intact=is_intact, journal=content.journal)
+    manifest = Manifest(path, entries, revision=revision, is_intact=is_intact, journal=content.journal)
+    if is_intact:
+        manifest.set_write_ahead_id(content.write_ahead_id)
+    return manifest
 
 
 def promise_of(directory: Path) -> ManifestEntry | None:
@@ -81,7 +84,7 @@ def promise_of(directory: Path) -> ManifestEntry | None:
 
 def promised_logs(data_dir: Path) -> list[Path]:
     """Return the directories of all logs in the manifest, whether they exist or not."""
-    return [_log_directory(data_dir, key) for key in _current_manifest(data_dir).logs()]
+    return [log_directory(data_dir, key) for key in _current_manifest(data_dir).logs()]
 
 
 def _current_manifest(data_dir: Path) -> Manifest:
@@ -124,7 +127,7 @@ def mark_unrecorded(manifest: Manifest, broker: str, streams: Collection[StreamR
         for partition in stream.partitions
         if broker in partition.replicas and len(partition.replicas) > 1
     )
-    for key in {*replicated, *_stored_logs(manifest.path.parent)}.difference(manifest.logs()):
+    for key in {*replicated, *stored_logs(manifest.path.parent)}.difference(manifest.logs()):
         manifest.put(key, ManifestEntry(trusted=False))
 
 
@@ -134,22 +137,6 @@ def complete_migration(manifest: Manifest) -> None:
     if manifest.path is not None and (old := manifest.path.with_name(OLD_INVENTORY_FILE)).exists():
         old.unlink()
         sync_directory(old.parent)
-
-
-def _log_directory(data_dir: Path, key: LogKey) -> Path:
-    return data_dir / "streams" / str(key[0]) / str(key[1])
-
-
-def log_key(directory: Path) -> LogKey | None:
-    """Return the partition that the path of a log names, or None."""
-    try:
-        return uuid.UUID(directory.parent.name), int(directory.name)
-    except ValueError:
-        return None
-
-
-def _stored_logs(data_dir: Path) -> Iterator[LogKey]:
-    return filter(None, map(log_key, data_dir.glob("streams/*/*")))
 
 
 def _allows_rollback(data_dir: Path) -> bool:
@@ -171,6 +158,6 @@ def _migrated_entries(data_dir: Path, logs: Iterable[LogKey]) -> dict[LogKey, Ma
     for key in logs:
         has_files = True  # if the directory cannot be read, opening the log reports that
         with suppress(OSError):
-            has_files = has_log_files(_log_directory(data_dir, key))
+            has_files = has_log_files(log_directory(data_dir, key))
         entries[key] = ManifestEntry(trusted=has_files)
     return entries

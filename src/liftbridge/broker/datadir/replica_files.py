@@ -20,9 +20,9 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge.broker.datadir.manifest import log_key
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
-from liftbridge.log import delete_log
+from liftbridge.log import SharedLogResources, delete_log
+from liftbridge.log.files import log_key
 from liftbridge.log.manifest import Manifest
 
 logger = logging.getLogger("liftbridge.streams")
@@ -31,10 +31,11 @@ logger = logging.getLogger("liftbridge.streams")
 class ReplicaDirectoryManager:
     """The files of the partition replicas that `broker` stores below the directory `root`."""
 
-    def __init__(self, root: Path, broker: str, manifest: Manifest | None = None) -> None:
+    def __init__(self, root: Path, broker: str, shared: SharedLogResources | None = None) -> None:
         self._root = root
         self._broker = broker
-        self._manifest = manifest or Manifest()
+        self._manifest = shared.manifest if shared else Manifest()
+        self._write_ahead = shared.write_ahead if shared else None
 
     def prepare(self) -> None:
         """Create the root directory if it is missing. Raises OSError."""
@@ -94,10 +95,13 @@ class ReplicaDirectoryManager:
     def delete(self, directory: Path) -> None:
         """Delete the directory of a stream or partition. Errors are logged."""
         logs = [directory, *(directory / str(number) for number in _partitions_in(directory))]
-        self._manifest.remove(filter(None, map(log_key, logs)))
+        keys = list(filter(None, map(log_key, logs)))
+        self._manifest.remove(keys)
         try:
             self._manifest.flush_before_deletion()
             delete_log(directory)
+            if self._write_ahead is not None:
+                self._write_ahead.forget(*keys)
         except OSError as error:
             # The leftover files are harmless, and the next startup retries the deletion.
             logger.error("%s could not be removed: %s", directory, error)  # noqa: TRY400

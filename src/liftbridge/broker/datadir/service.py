@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 import trio
@@ -16,8 +16,10 @@ from liftbridge._log import LATENCY_BOUNDS
 from liftbridge.broker.datadir.boot_marker import BOOT_FILE, power_may_be_lost, remember_boot
 from liftbridge.broker.datadir.clock import ClockJumpDetector
 from liftbridge.broker.datadir.free_space import DiskSpaceMonitor, write_trial
+from liftbridge.broker.datadir.reserve import write_with_reserve
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
-from liftbridge.log import GroupCommitFlusher, SharedLogResources
+from liftbridge.log import GroupCommitFlusher, SharedLogResources, WriteAheadLog
+from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
 logger = logging.getLogger("liftbridge")
@@ -31,8 +33,10 @@ class StorageService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._path = services.data.path
-        self.log_resources = SharedLogResources(services.data.manifest)
-        self.flusher = GroupCommitFlusher(services.read_cycle)
+        manifest = services.data.manifest
+        self.write_ahead = WriteAheadLog(self._path, manifest, services.config.streams.write_ahead_bytes)
+        self.log_resources = SharedLogResources(manifest, self.write_ahead)
+        self.flusher = GroupCommitFlusher(services.read_cycle, self.write_ahead)
         self.space = DiskSpaceMonitor(self._path, services.config.streams.disk_min_free)
         self._trials_began: list[float] = []
         self._write_error = ""
@@ -43,9 +47,25 @@ class StorageService(BaseServerService):
             ClockJumpDetector.open, self._path, self.log_resources.clock
         )
         self.tasks.start_soon(self.clock.run)
+        await self._clear_write_ahead(self.write_ahead.clear)
+        self.tasks.start_soon(retrying, "write-ahead log", self.write_ahead.run)
         for role in (self.flusher, self.space):
             await self.tasks.start(role.run)
         self.power_lost = await trio.to_thread.run_sync(power_may_be_lost, self._path)
+
+    async def stop(self) -> None:
+        await self._clear_write_ahead(self.write_ahead.close)
+
+    async def _clear_write_ahead(self, clear: Callable[[], None]) -> None:
+        try:
+            await trio.to_thread.run_sync(write_with_reserve, self._path, clear)
+        except OSError as error:
+            logger.error(  # noqa: TRY400
+                "the write-ahead log in %s cannot be replayed: %s. It is kept, and the partitions that need "
+                "it stay closed until the cause is fixed",
+                self._path,
+                error,
+            )
 
     async def remember_boot(self) -> None:
         """Record that since the machine booted, this server has registered and has opened every log."""

@@ -69,7 +69,7 @@ from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, BurstLogger, in_slices
 from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
-from liftbridge.core.metadata.features import SHIFT_LEVEL, replicates_paused
+from liftbridge.core.metadata.features import SHIFT_LEVEL, WRITE_AHEAD_LEVEL, replicates_paused
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key
 from liftbridge.core.metadata.operations import DeleteStreamOperation, FinishUpgradeOperation, Operation
@@ -118,7 +118,7 @@ class ReplicaManager:
         self._config = config
         self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
         self._files = ReplicaDirectoryManager(
-            data_dir / "streams", controller.broker, storage.log_resources.manifest
+            data_dir / "streams", controller.broker, storage.log_resources
         )
         self._state = state = controller.state
         self._broker = controller.broker
@@ -170,6 +170,7 @@ class ReplicaManager:
         storage.log_resources.open_files.capacity = _max_open_logs()
         storage.log_resources.with_reserve = partial(write_with_reserve, data_dir)
         storage.log_resources.may_shift = partial(state.in_effect, SHIFT_LEVEL)
+        storage.write_ahead.is_allowed = partial(state.in_effect, WRITE_AHEAD_LEVEL)
         requests = replication.repairer.requests
         self.remover = ReplicaRemover(
             config, controller, requests, storage, self._files, self._local, self._spawn

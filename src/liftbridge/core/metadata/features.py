@@ -107,6 +107,8 @@ GROUPS_LEVEL = 9
 IMPAIRMENTS_LEVEL = 9
 # From this level on, recovery completes the shift of a segment (`log/segment_shift.py`).
 SHIFT_LEVEL = 9
+# From this level on, a server replays its write-ahead log (`log/write_ahead.py`).
+WRITE_AHEAD_LEVEL = 9
 # Servers of this level accept compressed frames of forwarded messages.
 COMPRESSED_FRAMES_LEVEL = 9
 # Leaders of this level send the ack of a forwarded message to the inbox that its client has chosen.

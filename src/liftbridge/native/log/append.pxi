@@ -73,8 +73,9 @@ cdef class LogAppender:
     The subclass defines `_make_room`, `_appendable`, `_roll_full`, `_check_failed_write` and `_fail`.
     """
 
-    def __init__(self, LogAppendState state not None):
+    def __init__(self, LogAppendState state not None, bytes identity not None):
         self._state = state
+        self.identity = identity
         self.sync_lock = threading.Lock()
         self.unsynced = []
 
@@ -174,11 +175,12 @@ cdef class LogAppender:
         with state.lock:
             if (
                 state.is_usable() and not self.unsynced and state.active.end < self._next_checkpoint
-                and self._written_bytes != self._synced_bytes
+                and (self._written_bytes != self._synced_bytes or self._ring is not None)
             ):
                 self.syncing = state.active
                 self.syncing_offset = state.active.next_offset
                 self.syncing_bytes = self._written_bytes
+                self.syncing_end = state.active.end
                 return state.active.fd
         self.sync_lock.release()
         return None
@@ -192,14 +194,24 @@ cdef class LogAppender:
             if error:
                 self._fail(OSError(error, os.strerror(error)))
             with state.lock:
-                self._advance_synced(self.syncing_offset, self.syncing_bytes)
+                self._advance_synced(self.syncing_offset, self.syncing_bytes, self.syncing_end)
+            self._release_entries()
             return self.synced_offset
         finally:
             self.sync_lock.release()
 
-    cpdef int _advance_synced(self, int64_t offset, uint64_t written_bytes) except -1:
+    cpdef int _advance_synced(self, int64_t offset, uint64_t written_bytes, uint64_t end) except -1:
         self.synced_offset = (<LogAppendState> self._state).active.synced_offset = offset
         self._synced_bytes = written_bytes
+        self._synced_end = end
+        return 0
+
+    cpdef int _release_entries(self) except -1:
+        """Tell the write-ahead log that the segments have been synced. The caller holds `sync_lock`."""
+        if self._ring is not None:
+            del (<WriteAheadRing> self._ring).pending[self]
+            self._ring = None
+            self.syncs_directly = False
         return 0
 
 

@@ -13,13 +13,15 @@ LATENCY_BOUNDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.
 
 
 cdef class FlushScheduler:
-    """The base of `GroupCommitFlusher`, which defines `_now`, `_wake_task`, `_begin_in_workers` and
-    `_record_unexpected_error`."""
+    """The base of `GroupCommitFlusher`, which defines `_now`, `_wake_task`, `_begin_in_workers`,
+    `_begin_frame_in_worker` and `_record_unexpected_error`."""
 
-    cdef readonly object _read_cycle, progress
+    cdef readonly object _read_cycle, progress, _write_ahead
     cdef readonly dict _requests  # the callbacks for each log, in order
     cdef readonly dict _due  # the Trio deadline for starting each log's sync
     cdef dict in_thread  # the requests that `_thread` is syncing
+    cdef list in_frame  # the first of those logs, whose tails are in a frame of `frame_ring`
+    cdef WriteAheadRing frame_ring
     cdef public object _poller
     cdef public SyncThread _thread
     cdef public bint _serving  # `run` is running and was not cancelled
@@ -31,12 +33,14 @@ cdef class FlushScheduler:
     cdef readonly list counts
     cdef readonly double seconds
 
-    def __init__(self, read_cycle, progress):
+    def __init__(self, read_cycle, progress, write_ahead):
+        self._write_ahead = write_ahead
         self._read_cycle = read_cycle
         self.progress = progress
         self._requests = {}
         self._due = {}
         self.in_thread = {}
+        self.in_frame = []
         self._flush_ended = -INFINITY
         self.counts = [0] * (len(LATENCY_BOUNDS) + 1)
 
@@ -80,14 +84,17 @@ cdef class FlushScheduler:
         """Start a flush while none is running. Raises RuntimeError if no worker thread can be started."""
         cdef list descriptors = [], rest = []
         self._flush_began = self.progress.advanced_at = time.perf_counter()
-        self._files_taken = min(len(logs), PARALLEL_SYNCS_COUNT)  # these begin at once
+        if self._write_ahead is not None and (small := with_small_tails(logs)):
+            logs = self.begin_frame(logs, small)
+        if self.in_frame:
+            descriptors.append(self.frame_ring.fd)
         for log in logs:
             if self._thread is None or (descriptor := log.begin_sync()) is None:
                 rest.append(log)
             else:
                 descriptors.append(descriptor)
-                self.in_thread[log] = self._requests.pop(log)
-                del self._due[log]
+                self.take_for_thread(log)
+        self._files_taken = min(len(descriptors), PARALLEL_SYNCS_COUNT)  # these begin at once
         if descriptors:
             self._thread.begin(descriptors)
             self._poller.syncing = True
@@ -95,31 +102,64 @@ cdef class FlushScheduler:
         if rest:
             (<object> self)._begin_in_workers(rest)
 
+    cdef list begin_frame(self, list logs, list small):
+        """Begin a frame with the `small` tails among `logs`. Return the logs whose segments the flush has to sync."""
+        cdef WriteAheadRing ring = self._write_ahead.open_ring()
+        cdef list overdue
+        if ring is None:
+            return logs
+        for log in (overdue := ring.take_overdue()):
+            self._requests.setdefault(log, {})[ignore_sync, self._write_ahead.record_failure] = None
+            self._due[log] = -INFINITY
+        if self._thread is None:
+            (<object> self)._begin_frame_in_worker(ring, [log for log in small if entry_bytes(log)])
+        else:
+            self.frame_ring = ring
+            self.in_frame = ring.begin_frame(small)
+            for log in self.in_frame:
+                self.take_for_thread(log)
+        return [log for log in dict.fromkeys(logs + overdue) if log in self._requests]
+
+    cdef int take_for_thread(self, log) except -1:
+        self.in_thread[log] = self._requests.pop(log)
+        del self._due[log]
+        return 0
+
     def _end_in_thread(self) -> bool:
         """Collect the results of `SyncThread`. Return True, so that the poller keeps watching it."""
         cdef dict taken = self.in_thread
-        cdef list results = []
+        cdef list errors = self._thread.end(), results = []
         self._poller.syncing = False
-        self.in_thread = {}
         # Finish all syncs before the first callback, so that a callback that raises leaves no log locked.
-        for log, error in zip(taken, self._thread.end()):
+        if self.in_frame:
+            results = self.frame_ring.end_frame(self.in_frame, errors.pop(0))
+        for log, error in zip(list(taken)[len(results):], errors):
             try:
                 results.append(log.end_sync(error))
             except Exception as failure:
                 results.append(failure)
+        self.in_thread = {}
+        self.in_frame = []
+        self.frame_ring = None
         self._end_share(taken, results)
         return True
 
     cpdef _end_share(self, dict taken, list results):
-        """Run the callbacks for the logs that one thread has synced. Must be called within a read cycle."""
+        """Run the callbacks for the logs that one thread has synced. Must be called within a read cycle.
+
+        A log with the result None was not synced, because its frame has failed, and joins the next flush.
+        """
         cdef double now = time.perf_counter(), seconds = now - self._flush_began
         self._running -= 1
         self.counts[bisect_left(LATENCY_BOUNDS, seconds)] += len(taken)
         self.seconds += len(taken) * seconds
         try:
-            for callbacks, result in zip(taken.values(), results):
+            for (log, callbacks), result in zip(taken.items(), results):
                 for done, failed in callbacks:
-                    report_sync(result, done, failed)
+                    if result is None:
+                        self.request(log, done, failed)
+                    else:
+                        report_sync(result, done, failed)
         except BaseException as error:
             (<object> self)._record_unexpected_error(error)
         if self._running:
@@ -131,6 +171,10 @@ cdef class FlushScheduler:
             self._flush_done = None
         if self._due:
             self._read_cycle.later(self._begin_what_is_due)
+
+
+def ignore_sync(_offset):
+    pass
 
 
 cdef report_sync(result, done, failed):
