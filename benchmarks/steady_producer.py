@@ -1,4 +1,4 @@
-"""A producer on grpcio stubs that sends keyed batches at a steady rate, and resends them as the manual says."""
+"""A producer on grpcio stubs that sends keyed batches at a steady rate, and resends like the manual."""
 
 from __future__ import annotations
 

@@ -8,7 +8,6 @@ import errno
 import itertools
 import random
 import shutil
-from contextlib import closing
 
 import pytest
 from disk.history import History, HoleError, judge_log
@@ -16,7 +15,6 @@ from disk.machine import CALLS, CHANGES, KILLS, Action, plan
 from disk.powerloss import Disk, Kind, Order, materialise
 from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.workload import OPTIONS, random_script
-from log_helpers import numbers, open_log, read_all
 from rounds import soak
 
 

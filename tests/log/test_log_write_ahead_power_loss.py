@@ -36,7 +36,11 @@ class Trial:
         """Yield the disk and the expectation after each event. The directory begins as `tree`."""
         root = self._directory("second" if tree else "first", tree or {})
         disk, expected = Disk(root), deepcopy(expected or Expected())
-        arguments |= {"script": script, "seed": arguments.get("seed", next(self.seeds)), "mutant": self.mutant}
+        arguments |= {
+            "script": script,
+            "seed": arguments.get("seed", next(self.seeds)),
+            "mutant": self.mutant,
+        }
         events = self.machine.run("write-ahead", root, how or plan(CALLS), **arguments).events
         self.events = events
         for at, event in enumerate(events):
@@ -122,7 +126,10 @@ PLANTED = {
     "nothing is replayed": ("lost", lambda trial: trial.cut_everywhere(WRAP_AROUND)),
     "a replay is not synced": ("lost|damaged", lambda trial: trial.fail_each_sync()),
     "a replay trusts the page cache": ("lost|damaged", lambda trial: trial.fail_each_sync()),
-    "a replay writes into any file": ("damaged|returned", lambda trial: trial.cut_everywhere(around("compact"))),
+    "a replay writes into any file": (
+        "damaged|returned",
+        lambda trial: trial.cut_everywhere(around("compact")),
+    ),
     "entries are released without a sync": (
         "lost|damaged",
         lambda trial: trial.cut_everywhere(WRAP_AROUND, native=False),

@@ -18,6 +18,7 @@ from planted_bug import ROOT, Bug, built
 from publish_lanes import PUBLISH_LANES
 from repeated_messages import REPEATED_MESSAGES
 from reverted_fixes import REVERTED_FIXES
+from write_ahead import WRITE_AHEAD
 
 BUGS = {
     bug.name: bug
@@ -28,6 +29,7 @@ BUGS = {
         *ORDERED_QUEUES,
         *PUBLISH_LANES,
         *FOLLOWER_READS,
+        *WRITE_AHEAD,
     )
 }
 FOUND = 1  # the exit status of both pytest and the search

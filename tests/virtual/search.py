@@ -63,8 +63,9 @@ def matrix_runs(seed: int) -> list[list[Run]]:
 
 
 def damage_runs(seed: int) -> Iterator[Run]:
-    """Return the departures, the known losses and the other cases. Each seed has its own covering arrays."""
+    """Return the cases of each kind with their known losses. Each seed has its own covering arrays."""
     for name, dimensions, known in (
+        ("test_write_ahead", damage.WRITE_AHEAD_DIMENSIONS, ()),
         ("test_departure", damage.DEPARTURE_DIMENSIONS, damage.KNOWN_DEPARTURE_LOSSES),
         ("test_damage", damage.DIMENSIONS, damage.KNOWN_LOSSES),
     ):

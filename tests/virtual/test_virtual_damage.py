@@ -6,18 +6,21 @@ whether the last messages were acked just before a kill, and whether the victim'
 
 In the cases with a departure, an operator then takes the intact replicas away. They are written
 FILE,DAMAGE,ROLE,STATE,OTHERS,ACTIVITY,PAST,CHANGE.
+
+The cases of the write-ahead log are written DAMAGE,ROLE,CRASH,OTHERS,PAST.
 """
 
 import itertools
 
 import pytest
 import trio
-from virtual_cluster.calls import rpc
+from virtual_cluster.calls import poll, rpc
 from virtual_cluster.covering import covering_array
-from virtual_cluster.damage import DAMAGES, FILES, damage_files
+from virtual_cluster.damage import DAMAGES, FILES, WRITE_AHEAD, damage_files
 from virtual_cluster.damage_checks import DamageChecks
-from virtual_cluster.damage_setup import PASTS, RECORDED_SECONDS, ROLES, DamageSetup
+from virtual_cluster.damage_setup import COMPANION, PASTS, RECORDED_SECONDS, ROLES, DamageSetup
 from virtual_cluster.faults import restart_supervised
+from virtual_cluster.ledger import intact_messages
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import running, start, stop, wait_exit
 from virtual_cluster.steps import STREAM
@@ -48,6 +51,7 @@ DEPARTURE_DIMENSIONS = (
     PASTS,
     tuple(CHANGES),
 )
+WRITE_AHEAD_DIMENSIONS = (("intact", *DAMAGES), ROLES, ("killed", "power-lost", "torn"), OTHERS, PASTS)
 
 # These cases need more than three choices to go wrong, and have failed with these seeds.
 KNOWN_LOSSES = (
@@ -185,3 +189,57 @@ async def test_departure(cluster, case):
         setup.bring_back(victim)
     await checks.wait_departed()
     await checks.finish(paused=activity == "paused", detectable=True)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "intact,only-copy,power-lost,late,plain",
+        "intact,last-in-sync,torn,late,purge",
+        "deleted,last-in-sync,power-lost,late,plain",
+        "cut,leader,power-lost,late,truncation",
+        "flip-middle,follower,torn,on-time,compaction",
+        "older,only-copy,killed,on-time,retention",
+    ],
+)
+@scenario
+async def test_write_ahead(cluster, case):
+    damage, role, crash, others, past = values = case.split(",")
+    assert all(value in known for value, known in zip(values, WRITE_AHEAD_DIMENSIONS, strict=True))
+    is_late = others == "late"
+    setup = DamageSetup(cluster, role, past)
+    victim, directory = setup.victim, cluster.directories
+    await setup.create(keyed=world.choices.random() < 0.25, needs_middle_segment=False)
+    await setup.add_companion()
+    await setup.assign_role(paused=False, outdated_third=is_late)
+    if world.choices.random() < 0.5:
+        await trio.sleep(RECORDED_SECONDS)
+    written = intact_messages(setup.log_of(victim))
+    assert (directory[victim] / WRITE_AHEAD).exists()
+
+    if is_late or world.choices.random() < 0.3:
+        cluster.kill(*(name for name in running(cluster) if name not in setup.cut_off))
+    cluster.kill(victim, power_lost=crash != "killed", torn=crash == "torn")
+    if damage != "intact":
+        damage_files(directory[victim], [], WRITE_AHEAD, damage, setup.backups)
+    checks = DamageChecks(
+        setup,
+        killed_at=None if damage == "intact" else world.now(),
+        manifest_damaged=False,
+        # Only damage that may look like an interrupted write can excuse the truncation of a late partner.
+        partner_is_late=is_late and damage not in ("deleted", "cut"),
+        written_ahead=written if damage == "intact" else (),
+    )
+
+    for name in cluster.others(setup.partner) if is_late else cluster.names:
+        setup.bring_back(name)
+    if world.choices.random() < 0.25:  # this may interrupt the replay
+        await trio.sleep(world.choices.uniform(0, 1))
+        cluster.kill(victim, power_lost=True, torn=True)
+        restart_supervised(cluster, victim)
+    if is_late:
+        await trio.sleep(LATE_SECONDS)
+        await setup.ledger.try_publish(setup.third)
+        setup.bring_back(setup.partner)
+    await poll(lambda: rpc(setup.third, "DeleteStream", name=COMPANION))
+    await checks.finish(paused=False, detectable=True)

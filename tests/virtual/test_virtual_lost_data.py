@@ -41,8 +41,8 @@ from virtual_cluster.steps import STREAM, wait_healthy
 
 from liftbridge.admin.health import reasons
 from liftbridge.broker.datadir.manifest import load_manifest
-from liftbridge.log.files import log_key
 from liftbridge.cli.logs import log as log_command
+from liftbridge.log.files import log_key
 from liftbridge.log.manifest import MANIFEST_FILE
 from liftbridge.proto import api_pb2
 

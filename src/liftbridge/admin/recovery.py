@@ -34,6 +34,7 @@ from liftbridge.broker.datadir.identity import (
 from liftbridge.broker.datadir.manifest import complete_migration
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
+from liftbridge.broker.datadir.write_ahead import replay_offline
 from liftbridge.broker.metadata.initial_journal import (
     create_journal_from,
     expected_refill,
@@ -98,6 +99,7 @@ class ClusterRecovery:
             for each in self.state.brokers.values()
             if each.id != self.server_id and each.state is not BrokerState.REMOVED
         }
+        replay_offline(data.path, data.manifest, data.server_id, self.state.streams.values())
         self.losses = dict(self._find_losses())
         self._read = StoredConsumerState(data.path, self.state, note).read_offsets(self.losses)
 
@@ -117,6 +119,8 @@ class ClusterRecovery:
                     yield where, ("incomplete", f"this server was catching up, because {refill}")
                 elif rebooted and not stream.guarantees.synced:
                     yield where, ("incomplete", "a reboot may have lost messages that were not synced")
+                elif rebooted and not self._data.manifest.promise_of(where).trusted:
+                    yield where, ("incomplete", "its log may have been longer before some files were damaged")
 
     def _lacks_committed(self, where: PartitionKey) -> bool:
         """Whether files are missing at the start of a log, or its last segment is damaged or too short."""

@@ -26,7 +26,6 @@ import os
 import shutil
 import threading
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from pathlib import Path
 
 import trio
@@ -84,7 +83,10 @@ class WriteAheadLog:
         """Return the ring. If there is none that accepts frames, have `run` create one, and return None."""
         ring = self._ring
         if ring is not None and ring.is_open:
-            return ring
+            if os.fstat(ring.fd).st_nlink:
+                return ring
+            logger.warning("%s was removed by another program, and is created again", self._path)
+            ring.close()
         self._wanted.set()
         return None
 
@@ -113,7 +115,10 @@ class WriteAheadLog:
             if self._ring is not None and self._ring.is_open:
                 return
             self._clear()
-            if not self._capacity or shutil.disk_usage(self._data_dir).free < MIN_FREE_FACTOR * self._capacity:
+            if (
+                not self._capacity
+                or shutil.disk_usage(self._data_dir).free < MIN_FREE_FACTOR * self._capacity
+            ):
                 return
             file_id = os.urandom(16)
             self._unreplayed = WriteAheadContent(file_id)  # so that `clear` removes what a failure leaves
@@ -184,8 +189,10 @@ class WriteAheadLog:
         """Sync the logs that have entries, and keep the entries of those that cannot be synced."""
         ring.close()
         for log in list(ring.pending):
-            with suppress(LogError):  # the log has failed, and its next user gets the error
+            try:
                 log.sync()
+            except LogError as error:  # noqa: PERF203 (continue with the other logs)
+                logger.warning("the entries of a log are replayed from %s: %s", self._path, error)
         if ring.error is not None:
             logger.warning("%s has failed, and is replaced: %s", self._path, ring.error)
         failed = {log.identity for log in list(ring.pending)}

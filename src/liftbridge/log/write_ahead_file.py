@@ -200,5 +200,7 @@ def _add_entries(content: WriteAheadContent, frames: Iterable[_Frame]) -> bool:
             if last and (*last[:2], last.position + len(last.data)) == (base_offset, created, position):
                 last.data.extend(entries[at - length : at])
             else:
-                pieces.append(SegmentBytes(base_offset, created, position, bytearray(entries[at - length : at])))
+                pieces.append(
+                    SegmentBytes(base_offset, created, position, bytearray(entries[at - length : at]))
+                )
     return True

@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
+from liftbridge.broker.datadir.write_ahead import why_incomplete
 from liftbridge.broker.metadata.journal_format import JournalError
 from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.client._tables.query import TableQuery
@@ -34,6 +35,8 @@ class DataDirectorySource:
         self._now = time.time_ns()  # expiry is evaluated at this time, so all queries see the same rows
         self._ranges: dict[PartitionSegmentReader, range] = {}
         with _table_errors(path):
+            if problem := why_incomplete(path):
+                raise TableError(problem)
             directory, purged, self.shares_subjects = _find_stream(path, query.stream)
             self.partition_count = len(purged)
             for number in query.chosen(purged):

@@ -53,6 +53,8 @@ def test_entries_of_deleted_and_unassigned_logs_are_removed(tmp_path):
     entries = {(each, 0): ManifestEntry(5) for each in (STREAM, UNKNOWN, DELETED)}
     manifest = Manifest(tmp_path / "manifest", entries)
     streams = {str(STREAM): cluster(replicas=("a", "b")).streams["orders"]}
-    ReplicaDirectoryManager(tmp_path / "streams", "a", SharedLogResources(manifest)).clean_up(streams, {str(DELETED)})
+    ReplicaDirectoryManager(tmp_path / "streams", "a", SharedLogResources(manifest)).clean_up(
+        streams, {str(DELETED)}
+    )
     assert manifest.logs() == [(STREAM, 0)]
     assert (DELETED, 0) not in read_manifest(manifest.path).entries

@@ -177,7 +177,9 @@ class Workload:
 
     def compact(self) -> None:
         with self._removing() as log:
-            log.maintenance.compact(1 << 62, log.next_offset, DiskBandwidthThrottle(0), required=log.next_offset)
+            log.maintenance.compact(
+                1 << 62, log.next_offset, DiskBandwidthThrottle(0), required=log.next_offset
+            )
 
     def purge(self) -> None:
         with self._removing() as log:

@@ -46,7 +46,6 @@ from conformance_calls import (
 from harness import Server
 from lonely_leader import create_uncommitted
 from operating import Operator
-from waiting import TIMEOUT
 
 MARKER = b"nobody may read this"
 KEY = "LIFTBRIDGE_ENCRYPTION_KEY"

@@ -87,6 +87,8 @@ class Cluster:
         """Start a new cluster, and wait until all servers serve clients."""
         self.names = tuple(f"{self._prefix}{number + 1}" for number in range(size))
         self._settings = {"clustering.raft.bootstrap.peers": self.names, "busy.polling": False}
+        # The model of a disk holds copies of whole files, and a small ring also wraps around sooner.
+        self._settings["streams.write.ahead.bytes"] = 256 << 10
         self._settings |= settings or {}
         for name in self.names:
             self.start(name)

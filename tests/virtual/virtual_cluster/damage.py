@@ -30,14 +30,16 @@ LOG_FILES = {
     "derived": ("*.keys", "*.summary"),
 }
 # Patterns below the data directory.
+WRITE_AHEAD = "write-ahead"  # needs a power failure to matter, and so has its own cases
 _MANIFEST = ("manifest", "manifest.*", "replicas")
 SERVER_FILES = {
     "segment-and-manifest": _MANIFEST,
     "manifest": _MANIFEST,
     "server-files": ("revision", "boot", "clock", "liftbridge"),
+    WRITE_AHEAD: (WRITE_AHEAD,),
     "metadata": ("metadata/journal-*", "metadata/snapshot-0*"),
 }
-FILES = tuple(LOG_FILES | SERVER_FILES)
+FILES = tuple(each for each in LOG_FILES | SERVER_FILES if each != WRITE_AHEAD)
 
 
 def back_up(directory: Path) -> Backup:
@@ -83,7 +85,7 @@ def _damage_file(path: Path, damage: str) -> None:
     content = bytearray(path.read_bytes())
     if not (end := len(content.rstrip(b"\0"))):
         return
-    start = HEADER_BLOCK if path.suffix == ".log" and end > HEADER_BLOCK else 0
+    start = HEADER_BLOCK if (path.suffix == ".log" or path.name == WRITE_AHEAD) and end > HEADER_BLOCK else 0
     middle = start + int((end - start) * world.choices.uniform(0.25, 0.75))
     if damage == "cut":
         # A segment that is cut between two batches looks complete.

@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -72,10 +72,17 @@ class DamageChecks:
     Arguments:
         killed_at: when the victim was killed, if that was before the damage.
         partner_is_late: whether the partner starts long after the victim.
+        written_ahead: the messages that the victim has in an intact write-ahead log.
     """
 
     def __init__(
-        self, setup: DamageSetup, *, killed_at: float | None, manifest_damaged: bool, partner_is_late: bool
+        self,
+        setup: DamageSetup,
+        *,
+        killed_at: float | None,
+        manifest_damaged: bool,
+        partner_is_late: bool,
+        written_ahead: Iterable[Message] = (),
     ) -> None:
         self._setup, self._cluster, self._ledger = setup, setup.cluster, setup.ledger
         self._findings: dict[str, str] = {}  # the first of each kind
@@ -83,6 +90,7 @@ class DamageChecks:
         self._client: Client
         required = self._ledger.required
         held = {name: intact_messages(setup.log_of(name)) & required for name in self._cluster.names}
+        held[setup.victim] |= required.intersection(written_ahead)
         unrecorded = {
             message
             for message, acked_at in self._ledger.acked.items()

@@ -5,13 +5,18 @@ Invariant: the log has several segments and leader epochs. The seed chooses wher
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import trio
 
-from virtual_cluster.calls import all_messages, described, isr, poll, poll_for, reassign, rpc
+from liftbridge.proto import api_pb2
+from virtual_cluster import raw_rpc
+from virtual_cluster.calls import all_messages, create, described, isr, poll, poll_for, reassign, rpc, send
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.damage import Backup, back_up
+from virtual_cluster.disk import LOGS
 from virtual_cluster.faults import restart_supervised
 from virtual_cluster.ledger import Ledger
 from virtual_cluster.servers import QUIET, choose_leader, leader, start, stop, wait_isr
@@ -24,6 +29,8 @@ ROLES = ("leader", "follower", "last-in-sync", "only-copy")
 PASTS = ("plain", "truncation", "retention", "compaction", "purge")
 SEGMENT_BYTES = 2800  # about eight messages
 CLEANER_SECONDS = 1
+COMPANION = "companion"
+SYNC_SECONDS = 0.01
 UNRECORDED_SECONDS = 1.5  # how long an ack may be missing from the manifest, which is written each second
 RECORDED_SECONDS = UNRECORDED_SECONDS + 0.1
 
@@ -47,6 +54,7 @@ class DamageSetup:
         self.backups: list[Backup] = []
         self.cut_off: tuple[str, ...] = ()
         self._stream_id = ""
+        self._has_companion = False
 
     def log_of(self, name: str) -> Path:
         return self.cluster.directories[name] / "streams" / self._stream_id / "0"
@@ -124,7 +132,8 @@ class DamageSetup:
             elif self._role == "last-in-sync" or outdated_third:
                 await stop(self.cluster, self.third)
         await self._publish(leading, world.choices.randint(1, 2))
-        await self.ledger.publish(leading, world.choices.randint(2, 3))
+        async with self._sharing_syncs():
+            await self.ledger.publish(leading, world.choices.randint(2, 3))
         if paused:
             await rpc(leading, "PauseStream", name=STREAM)
         if self._role == "last-in-sync":
@@ -148,8 +157,39 @@ class DamageSetup:
         await poll_for({self.victim}, lambda: isr(self.victim))
 
     async def _publish(self, server: str, count: int) -> None:
-        await self.ledger.publish(server, count)
+        async with self._sharing_syncs():
+            await self.ledger.publish(server, count)
         self._back_up()
+
+    async def add_companion(self) -> None:
+        """Give the victim a second log, which from now on shares the syncs of all messages."""
+        await create(self.victim, COMPANION)
+        await reassign(self.victim, [self.victim], COMPANION)
+        await poll(lambda: send(self.victim, stream=COMPANION))
+        self._has_companion = True
+        await self._publish(self.partner, 3)
+
+    @asynccontextmanager
+    async def _sharing_syncs(self) -> AsyncIterator[None]:
+        """Keep the companion waiting for a sync, so that the victim uses its write-ahead log."""
+
+        async def keep_publishing() -> None:
+            request = {"stream": COMPANION, "ackPolicy": api_pb2.NONE}
+            async with raw_rpc.open_call(self.victim, "PublishAsync", **request) as call:
+                while True:
+                    await trio.sleep(SYNC_SECONDS / 2)
+                    await call.send(**request)
+
+        if not self._has_companion:
+            yield
+            return
+        self.cluster.disks[self.victim].slow_down(SYNC_SECONDS, only=LOGS)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_publishing)
+            await trio.sleep(2 * SYNC_SECONDS)
+            yield
+            nursery.cancel_scope.cancel()
+        self.cluster.disks[self.victim].repair()
 
     def _back_up(self) -> None:
         self.backups.append(back_up(self.cluster.directories[self.victim]))

@@ -2,7 +2,7 @@
 
 Files are real, and syncs never reach the real disk. A fault affects every sync of the server: those of
 partition logs, of the metadata journal and of directories. `only` limits it to one folder of the data
-directory.
+directory. The write-ahead log counts as part of the logs.
 
 A power loss uses the simulated disk of the torture tests (tests/log/disk). Its preloaded library records each
 change of a file in a journal, and its model computes from that and from the syncs what is left.
@@ -118,6 +118,8 @@ class Disk:
 
     def _is_in(self, descriptor: int, folder: str | None) -> bool:
         path = Path(f"/proc/self/fd/{descriptor}").readlink()
+        if folder == LOGS and path.name == "write-ahead":
+            return True
         return folder is None or path.is_relative_to(self.directory.absolute() / folder)
 
     async def _wait(self, began: float) -> None:

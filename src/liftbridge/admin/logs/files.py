@@ -20,6 +20,7 @@ from liftbridge.broker.datadir.manifest import (
     promised_logs,
 )
 from liftbridge.broker.datadir.revision import server_id_in
+from liftbridge.broker.datadir.write_ahead import replay_offline, why_incomplete
 from liftbridge.broker.metadata.journal import JournalError
 from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.core.metadata.model import StreamRecord
@@ -181,6 +182,29 @@ def _decrypt_records(batch: InspectedBatch, codec: BatchCodec) -> Iterator[Parse
     return parse_records(header, body)
 
 
+def _data_directories(logs: Sequence[Path]) -> set[Path]:
+    return {each.parents[2] for each in map(partition_directory, logs) if log_key(each)}
+
+
+def check_replayed(logs: Sequence[Path]) -> None:
+    """Raise CommandError if the logs may lack messages that were acked through the write-ahead log."""
+    for data_dir in _data_directories(logs):
+        if problem := why_incomplete(data_dir):
+            raise CommandError(problem)
+
+
+def replay_for_repair(logs: Sequence[Path], *, accept_loss: bool) -> bool:
+    """Replay the write-ahead log if the logs need that, and return whether they did. Raises CommandError."""
+    data_dirs = [each for each in _data_directories(logs) if why_incomplete(each)]
+    for data_dir in data_dirs:
+        if not accept_loss and (damage := why_incomplete(data_dir, only_damage=True)):
+            raise CommandError(damage)
+        with _lock_data_directory(data_dir):
+            streams = _stored_streams(data_dir) or ()
+            replay_offline(data_dir, load_manifest(data_dir), server_id_in(data_dir), streams)
+    return bool(data_dirs)
+
+
 def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[RepairedSegment]:
     """Discard the damaged messages of a log that `inspector` has read. Raises CommandError."""
     if inspector.stream_id is None or inspector.partition is None:
@@ -189,9 +213,10 @@ def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[Repai
         )
     key = (inspector.stream_id, inspector.partition)
     data_dir = partition.absolute().parent.parent.parent
-    with _lock_data_directory(partition):
+    with _lock_data_directory(data_dir):
         manifest = load_manifest(data_dir)
         streams = _stored_streams(data_dir)
+        replay_offline(data_dir, manifest, server_id_in(data_dir), streams or ())
         is_in_place = log_key(partition.absolute()) == key
         entry = manifest.get(key) if is_in_place else None
         # Without the metadata, leave the decision to the server that the manifest belongs to.
@@ -226,9 +251,9 @@ def _stored_streams(data_dir: Path) -> Collection[StreamRecord] | None:
 
 
 @contextmanager
-def _lock_data_directory(partition: Path) -> Iterator[None]:
-    """Hold the lock of the partition's data directory, if it has one, so that no server can start."""
-    lock = partition.absolute().parent.parent.parent / LOCK_FILE
+def _lock_data_directory(data_dir: Path) -> Iterator[None]:
+    """Hold the lock of a data directory, if it has one, so that no server can start."""
+    lock = data_dir / LOCK_FILE
     if not lock.exists():
         yield
         return

@@ -117,9 +117,7 @@ class ReplicaManager:
     ) -> None:
         self._config = config
         self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
-        self._files = ReplicaDirectoryManager(
-            data_dir / "streams", controller.broker, storage.log_resources
-        )
+        self._files = ReplicaDirectoryManager(data_dir / "streams", controller.broker, storage.log_resources)
         self._state = state = controller.state
         self._broker = controller.broker
         self._ingest = ingest = IngestConnection(connections.streams, connections.acks)

@@ -36,7 +36,8 @@ _EXITS = """exit status:
 _REPAIR_HELP = """Discard the damaged messages in the logs under DIR, so that subscribers skip them without an
 error. Intact messages are kept byte for byte, and the damaged file is kept as NAME.log.damaged. The
 server must be stopped. If the partition has other replicas, the server first copies what a running one
-has, and the cluster then gives up the rest on all of them."""
+has, and the cluster then gives up the rest on all of them. After a power failure, the command first
+replays the write-ahead log, which needs no --accept-loss unless that file is damaged."""
 _REPAIR_EXITS = """exit status:
   0  no damage remains
   1  damage was found, and --accept-loss was not given
@@ -128,16 +129,17 @@ def _natural(text: str) -> int:
 
 
 def _run(action: str, options: argparse.Namespace) -> int:
-    from liftbridge.admin.logs.files import find_partitions
+    from liftbridge.admin.logs.files import check_replayed, find_partitions
     from liftbridge.cli.logs.dump import dump_all
     from liftbridge.cli.logs.repair import repair_all
     from liftbridge.cli.logs.verify import verify_all
 
     actions = {"verify": verify_all, "dump": dump_all, "repair": repair_all, "restore": _restore}
     try:
-        status = actions[action](
-            options, find_partitions(options.directory, with_missing=action in ("verify", "repair"))
-        )
+        partitions = find_partitions(options.directory, with_missing=action in ("verify", "repair"))
+        if action != "repair":
+            check_replayed(partitions)
+        status = actions[action](options, partitions)
         sys.stdout.flush()
     except BrokenPipeError:
         # The reader of the output has exited. Keep Python's flush at exit from failing again.

@@ -195,8 +195,7 @@ cdef class WriteAheadRing:
         for log in logs:
             if not error:
                 (<LogSegment> log.syncing).small_syncs = 0  # zeros ahead of the data would only be written in vain
-                with log._state.lock:
-                    log._advance_synced(log.syncing_offset, log.syncing_bytes, log.syncing_end)
+                log._advance_synced(log.syncing_offset, log.syncing_bytes, log.syncing_end)
             results.append(None if error else log.synced_offset)
             unlock_sync(log)
         return results

@@ -77,7 +77,12 @@ cdef class BatchReceiver:
 
 cdef object parse_batches(tuple batches, bytes payload):
     """Return the `ReceivedBatches` in `payload`. Raises ValueError if they differ from their descriptions."""
-    received = ReceivedBatches(payload, batches[0].first)
-    if list(received) != [(each.first, each.next_offset, each.epoch, each.size) for each in batches]:
+    cdef BatchInfo each = batches[0]
+    cdef bint matches
+    received = ReceivedBatches(payload, each.first)
+    matches = len(received) == len(batches)
+    for number, each in enumerate(batches):
+        matches = matches and received[number] == (each.first, each.next_offset, each.epoch, each.size)
+    if not matches:
         raise ValueError("the batches are not those that were announced in the message header")
     return received

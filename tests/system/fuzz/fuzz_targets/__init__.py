@@ -28,4 +28,5 @@ NAMES = (
     "metadata",
     "consensus",
     "segments",
+    "write_ahead",
 )

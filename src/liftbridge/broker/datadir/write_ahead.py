@@ -1,0 +1,55 @@
+"""The write-ahead log (`log/write_ahead.py`), for commands that use a data directory without its server.
+
+After a power failure, acked messages may be only in that file until it is replayed. After a mere crash of the
+process, the page cache still has them in the segments.
+
+The calls block, and raise OSError.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection
+from pathlib import Path
+
+from liftbridge.broker.datadir.boot_marker import power_may_be_lost
+from liftbridge.broker.datadir.manifest import complete_migration, load_manifest, mark_unrecorded
+from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.log import WriteAheadLog
+from liftbridge.log.files import log_directory
+from liftbridge.log.manifest import Manifest
+from liftbridge.log.write_ahead_file import WRITE_AHEAD_FILE, key_of, read_content
+from liftbridge.log.write_ahead_replay import needs_replay
+
+
+def why_incomplete(data_dir: Path, *, only_damage: bool = False) -> str:
+    """Return why the segments may lack acked messages and what to do about it, or ""."""
+    if not power_may_be_lost(data_dir):
+        return ""
+    path = data_dir / WRITE_AHEAD_FILE
+    content = read_content(path, load_manifest(data_dir).write_ahead_id)
+    repair = f"liftbridge log repair {shlex.quote(str(data_dir))}"
+    if content.damage:
+        return (
+            f"the logs may lack their last messages: {path} cannot be replayed completely, because "
+            f"{content.damage}; start the server, or run `{repair} --accept-loss` to keep what is left"
+        )
+    logs = {} if only_damage else {key_of(identity): pieces for identity, pieces in content.logs.items()}
+    if any(needs_replay(log_directory(data_dir, key), key, pieces) for key, pieces in logs.items()):
+        return (
+            f"the machine has stopped before the last messages were written from {path} into their logs; "
+            f"start the server, or run `{repair}`"
+        )
+    return ""
+
+
+def replay_offline(
+    data_dir: Path, manifest: Manifest, broker: str, streams: Collection[StreamRecord]
+) -> bool:
+    """Replay and delete the file, and return whether there was one. The caller holds the directory's lock."""
+    if not (manifest.write_ahead_id or (data_dir / WRITE_AHEAD_FILE).exists()):
+        return False
+    mark_unrecorded(manifest, broker, streams)  # because the manifest is written
+    complete_migration(manifest)
+    WriteAheadLog(data_dir, manifest).clear()
+    return True

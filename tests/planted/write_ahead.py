@@ -1,0 +1,34 @@
+"""Bugs in the use of the write-ahead log. Those of the file itself are in tests/log/disk/write_ahead.py."""
+
+from planted_bug import Bug, Edit
+
+LIFE_CYCLE = ("tests/virtual/test_virtual_write_ahead.py",)
+DAMAGE = ("tests/virtual/test_virtual_damage.py::test_write_ahead",)
+
+WRITE_AHEAD = (
+    Bug(
+        "damaged-write-ahead-log-is-trusted",
+        [Edit("log/write_ahead.py", "if content.damage:", "if False:")],
+        DAMAGE,
+    ),
+    Bug(
+        "write-ahead-log-during-an-upgrade",
+        [Edit("log/write_ahead.py", "self._capacity and self.is_allowed()", "self._capacity")],
+        LIFE_CYCLE,
+    ),
+    Bug(
+        "stop-keeps-the-write-ahead-log",
+        [Edit("broker/datadir/service.py", "await self._clear_write_ahead(self.write_ahead.close)", "pass")],
+        LIFE_CYCLE,
+    ),
+    Bug(
+        "deleted-stream-stays-in-the-write-ahead-log",
+        [Edit("broker/datadir/replica_files.py", "self._write_ahead.forget(*keys)", "pass")],
+        LIFE_CYCLE,
+    ),
+    Bug(
+        "commands-ignore-the-write-ahead-log",
+        [Edit("broker/datadir/write_ahead.py", "if not power_may_be_lost(data_dir):", "if True:")],
+        LIFE_CYCLE,
+    ),
+)
