@@ -1,11 +1,11 @@
-"""The latency of acks for keyed events when each of three servers has the disk of a standard cloud volume.
+"""The latency of acks for keyed events when each server has the disk of a standard cloud volume.
 
-    python benchmarks/limited_disk.py [--rate 4000] [--partitions 100 1000] [--against PYTHON]
+    python benchmarks/limited_disk.py [--servers 1 3] [--partitions 100 1000] [--against PYTHON]
 
 The disks are a model (`tests/system/chaos/machine.c`) with 3,000 writes a second, 125 MB/s and 1 ms per sync.
-Its delay precedes each real sync, including those that a server does in the background. A producer at each
-server sends 256-byte events with random keys to a stream with three replicas. A latency counts from the time
-at which its batch was due.
+It serves all syncs, including those that a server does in the background. A producer at each server sends
+256-byte events with random keys to a stream with a replica on every server, so a disk has the same load with
+one server as with three. A latency counts from the time at which its batch was due.
 
 `--against` names the interpreter of another version, which is measured in turns with this one.
 """
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import itertools
 import statistics
 import sys
 import tempfile
@@ -54,19 +55,21 @@ async def _measure(cluster: Deployment, options: argparse.Namespace) -> list[flo
     return latencies(producers, began, began + options.seconds)
 
 
-def _run(python: str, partitions: int, directory: Path, options: argparse.Namespace) -> list[str]:
+def _run(
+    python: str, servers: int, partitions: int, directory: Path, options: argparse.Namespace
+) -> list[str]:
     library, machines = faulty.build(), []
 
     def environment(home: Path) -> dict[str, str]:
         machines.append(faulty.Machine(library, directory / f"faults-{len(machines)}", home))
         return machines[-1].environment
 
-    settings = replace(THREE_DEFAULT, environment=environment)
+    settings = replace(THREE_DEFAULT, servers=servers, environment=environment)
     with deployments.liftbridge(settings, directory, directory, python) as cluster:
         with connect(cluster.address) as client:
-            while sum(each.votes for each in client.cluster.status().brokers) < len(machines):
+            while sum(each.votes for each in client.cluster.status().brokers) < servers:
                 time.sleep(0.2)
-            client.create_stream("events", partitions=partitions, replication_factor=3, min_isr=2)
+            client.create_stream("events", partitions=partitions, replication_factor=servers)
             for partition in range(partitions):  # waits until all replicas have opened their logs
                 client.publish("events", b"", partition=partition, ack_policy=AckPolicy.ALL, timeout=60)
         for each in machines:
@@ -80,18 +83,19 @@ def _run(python: str, partitions: int, directory: Path, options: argparse.Namesp
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--rate", type=int, default=4000, help="events per second (4000)")
+    parser.add_argument("--servers", type=int, nargs="+", default=[1, 3], help="(1 and 3)")
     parser.add_argument("--partitions", type=int, nargs="+", default=[100, 1000], help="(100 and 1000)")
     parser.add_argument("--seconds", type=float, default=30, help="the length of a measurement (30)")
     parser.add_argument("--against", metavar="PYTHON", help="the interpreter of another version")
     options, facts, rows = parser.parse_args(), machine.describe(), []
     versions = {"this": sys.executable} | ({"other": options.against} if options.against else {})
-    for partitions in options.partitions:
+    for servers, partitions in itertools.product(options.servers, options.partitions):
         for version, python in versions.items():
             with tempfile.TemporaryDirectory(prefix="liftbridge-bench-") as directory:
-                figures = _run(python, partitions, Path(directory).resolve(), options)
-            rows.append([f"{partitions:,}", version, *figures])
+                figures = _run(python, servers, partitions, Path(directory).resolve(), options)
+            rows.append([str(servers), f"{partitions:,}", version, *figures])
             print(" | ".join(rows[-1]), file=sys.stderr, flush=True)
-    head = ["partitions", "version", "median, ms", "99th percentile, ms"]
+    head = ["servers", "partitions", "version", "median, ms", "99th percentile, ms"]
     print(f"### a limited disk\n\n{table(head, rows)}\n{machine_line(facts)}")
 
 

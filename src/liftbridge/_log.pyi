@@ -389,6 +389,7 @@ class WriteAheadRing:
     fd: Final[int]
     pending: Final[dict[Any, int]]
     identities: Final[set[bytes]]
+    head: Final[int]
     is_open: Final[bool]
     error: Final[OSError | None]
     def __init__(self, fd: int, file_id: bytes, capacity: int) -> None: ...

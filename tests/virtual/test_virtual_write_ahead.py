@@ -14,6 +14,7 @@ from virtual_cluster.servers import form_quiet, log_of, start, stop, wait_log
 from liftbridge.admin.recovery import planned_recovery
 from liftbridge.cli.logs import log as log_command
 from liftbridge.client._tables.table import TableError
+from liftbridge.log.write_ahead import IDLE_SECONDS
 from liftbridge.tables.directory import DataDirectorySource
 
 STREAMS = ("a", "b", "c")
@@ -162,11 +163,13 @@ async def test_removed_bytes_leave_the_file(cluster, removal):
 async def test_replay_waits_for_a_failing_disk(cluster):
     path = await fill(cluster)
     lose_power(cluster)
+    boot = (path.parent / "boot").read_bytes()
     cluster.disks["s1"].fail(only=LOGS)
     cluster.start("s1")
     await wait_log("s1", "It is kept")
     await trio.sleep(3)
     assert path.exists()
+    assert (path.parent / "boot").read_bytes() == boot  # so that the commands still check the file
     cluster.disks["s1"].repair()
     await check_messages()
     assert not path.exists()
@@ -191,3 +194,13 @@ async def test_full_disk_does_not_block_the_replay(cluster):
     await start(cluster, "s1")
     await check_messages()
     assert not path.exists()
+
+
+@scenario
+async def test_idle_server_syncs_its_segments(cluster):
+    path = await fill(cluster)
+    await trio.sleep(2 * IDLE_SECONDS + 5)
+    assert not path.exists()
+    assert run_log("verify", lose_power(cluster))[0] == 0
+    await start(cluster, "s1")
+    await check_messages()

@@ -99,7 +99,7 @@ class ClusterRecovery:
             for each in self.state.brokers.values()
             if each.id != self.server_id and each.state is not BrokerState.REMOVED
         }
-        replay_offline(data.path, data.manifest, data.server_id, self.state.streams.values())
+        replay_offline(data.path, data.manifest)
         self.losses = dict(self._find_losses())
         self._read = StoredConsumerState(data.path, self.state, note).read_offsets(self.losses)
 

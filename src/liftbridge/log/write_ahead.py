@@ -7,14 +7,15 @@ before any log opens (`write_ahead_replay.py`).
 
 The file is created when a flush first has a use for it. Without it, or while it is full, segments are synced
 directly. *Clearing* it syncs all of its logs and deletes the file. That is the one remedy for everything
-unusual: a crash, a failed sync, a truncation, an erasure, a deletion and a clean stop.
+unusual: a crash, a failed sync, a truncation, an erasure, the deletion of a log, an idle minute and a clean
+stop. Retention, purges and compaction do not need it, because a replay ignores removed and replaced files.
 
 Invariants:
 
 - An entry is given up only after its segment has been synced. If that sync fails, the entry is replayed, and
   it stays in the file until a replay succeeds.
-- While the file may have entries of a log, no byte of that log's segments is cut off or written again. The
-  log calls `forget` before it is opened or truncated. A replay therefore brings nothing back.
+- While the file may have entries of a log, no segment of that log loses or changes a batch and keeps its
+  name. The log calls `forget` before it is opened or truncated. A replay therefore brings nothing back.
 - The manifest has the id of the file from before its first frame until its entries are no longer needed. If
   that file is missing or damaged, the manifest stops trusting every log.
 """
@@ -26,6 +27,7 @@ import os
 import shutil
 import threading
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import trio
@@ -52,6 +54,8 @@ from liftbridge.util.durable_files import TEMPORARY_SUFFIX, sync_directory
 MIN_FREE_FACTOR = 16
 # The seconds between two attempts to create the file. They increase while the attempts fail.
 FIRST_PAUSE, MAX_PAUSE = 0.25, 60.0
+# Only frames cause syncs of segments, so the file is cleared after this many seconds without one.
+IDLE_SECONDS = 60.0
 
 logger = logging.getLogger("liftbridge.log")
 
@@ -96,18 +100,31 @@ class WriteAheadLog:
             ring.close()
 
     async def run(self) -> None:
-        """Create the file whenever the flusher needs a new one, until cancelled."""
+        """Create the file whenever the flusher needs a new one, and clear it when idle, until cancelled."""
         backoff = ExponentialBackoff(FIRST_PAUSE, MAX_PAUSE)
         while True:
-            await self._wanted.wait()
+            is_idle = await self._wait_for_work()
             try:
-                if self._capacity and self.is_allowed():
+                if is_idle:
+                    await trio.to_thread.run_sync(self.clear)
+                elif self._capacity and self.is_allowed():
                     await trio.to_thread.run_sync(self.renew)
                 backoff.reset()
             except OSError as error:
                 logger.warning("%s cannot be used, so each log is synced separately: %s", self._path, error)
             await trio.sleep(backoff.next_delay())
             self._wanted = trio.Event()
+
+    async def _wait_for_work(self) -> bool:
+        """Wait until a file is wanted, and return False, or until the ring is idle, and return True."""
+        while (ring := self._ring) is not None and not self._wanted.is_set():
+            head = ring.head
+            with trio.move_on_after(IDLE_SECONDS) as waiting:
+                await self._wanted.wait()
+            if waiting.cancelled_caught and ring.head == head:
+                return True
+        await self._wanted.wait()
+        return False
 
     def renew(self) -> None:
         """Create the file, unless it is in use or the disk is too full. Blocks. Raises OSError."""
@@ -127,6 +144,12 @@ class WriteAheadLog:
             self._manifest.flush()
             self._identities = ring.identities
             self._ring = ring
+
+    @property
+    def awaits_replay(self) -> bool:
+        """Whether segments may lack bytes that a replay has failed to write."""
+        content = self._unreplayed
+        return self._identities is None or (content is not None and bool(content.logs))
 
     # ---- for the logs ----
 
@@ -222,11 +245,13 @@ class WriteAheadLog:
         content.logs.pop(identity, None)
 
     def _delete(self) -> None:
-        if self._manifest.write_ahead_id or self._path.exists():
+        if self._identities or self._manifest.write_ahead_id or self._path.exists():
             self._manifest.set_write_ahead_id(b"")
             self._manifest.flush_before_deletion()
             self._path.with_suffix(TEMPORARY_SUFFIX).unlink(missing_ok=True)
             self._path.unlink(missing_ok=True)
             sync_directory(self._data_dir)
+            with suppress(OSError):  # on a full disk the manifest was deleted too, and now there is room
+                self._manifest.flush()
         self._unreplayed = None
         self._identities = set()

@@ -21,11 +21,12 @@ Invariant: the file may have arbitrary bytes. Reading it takes time and memory i
 
 from __future__ import annotations
 
+import errno
 import os
 import struct
 import uuid
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -132,6 +133,26 @@ def read_content(path: Path, expected_id: bytes) -> WriteAheadContent:
         return parse_content(path.read_bytes(), expected_id)
     except FileNotFoundError:
         return WriteAheadContent(expected_id, damage="it is missing" if expected_id else "")
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+    content = parse_content(b"".join(_readable_pages(path)), expected_id)
+    return replace(content, damage="a part of it cannot be read")
+
+
+def _readable_pages(path: Path) -> Iterator[bytes]:
+    """Yield the pages of a file, with zeros for bad ones. Raises OSError if the whole disk seems to fail."""
+    with path.open("rb", buffering=0) as file:
+        positions = range(0, os.fstat(file.fileno()).st_size, WRITE_AHEAD_PAGE)
+        bad_pages = 0
+        for position in positions:
+            try:
+                yield os.pread(file.fileno(), WRITE_AHEAD_PAGE, position)
+            except OSError:  # noqa: PERF203 (continue with the other pages)
+                bad_pages += 1
+                if bad_pages > len(positions) // 2:
+                    raise
+                yield bytes(WRITE_AHEAD_PAGE)
 
 
 def parse_content(data: bytes, expected_id: bytes) -> WriteAheadContent:
@@ -146,6 +167,8 @@ def parse_content(data: bytes, expected_id: bytes) -> WriteAheadContent:
         file_id = expected_id
         damage = "its header is damaged"
     elif file_id != expected_id:
+        # Its entries still count, because the manifest may be what is outdated. If instead they extend a
+        # segment that was truncated since, recovery cuts off what overlaps the next one.
         damage = "another file has replaced it"
     elif len(ring) < capacity:
         damage = "it is too short"

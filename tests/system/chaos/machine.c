@@ -4,7 +4,8 @@
  *
  * It can also model a disk with a limited rate of requests and bytes, such as a cloud volume. A sync then queues the
  * pages that were written since the last one, with one request per file and 256 KiB. It returns when the disk has
- * served its queue up to these requests. Metadata and the kernel's own writeback cost nothing.
+ * served its queue up to these requests, and does not reach the real disk. Metadata and the kernel's own writeback
+ * cost nothing.
  *
  * Only files below CHAOS_ROOT are affected. The monotonic clock stays correct, as on a real machine.
  */
@@ -143,7 +144,7 @@ static int sync_error(int fd)
     return fails(fd, faults->sync_error);
 }
 
-/* Releases up to 0.7.0 call syncfs. */
+/* Releases up to 0.7.0 call syncfs and sync_file_range. */
 static int sync_all_error(int fd)
 {
     if (faults->requests)
@@ -170,9 +171,17 @@ WRAP(write_error, ssize_t, pwritev, (int fd, const struct iovec *data, int count
 WRAP(write_error, ssize_t, pwritev64, (int fd, const struct iovec *data, int count, off64_t at), (fd, data, count, at))
 WRAP(write_error, int, fallocate, (int fd, int mode, off_t at, off_t size), (fd, mode, at, size))
 WRAP(write_error, int, fallocate64, (int fd, int mode, off64_t at, off64_t size), (fd, mode, at, size))
-WRAP(sync_error, int, fsync, (int fd), (fd))
-WRAP(sync_error, int, fdatasync, (int fd), (fd))
-WRAP(sync_all_error, int, syncfs, (int fd), (fd))
+
+#define WRAP_SYNC(kind, name, parameters, arguments)                    \
+    int name parameters                                                 \
+    {                                                                   \
+        return kind ? -1 : faults->requests ? 0 : REAL(name) arguments; \
+    }
+
+WRAP_SYNC(sync_error(fd), fsync, (int fd), (fd))
+WRAP_SYNC(sync_error(fd), fdatasync, (int fd), (fd))
+WRAP_SYNC(sync_all_error(fd), syncfs, (int fd), (fd))
+WRAP_SYNC(0, sync_file_range, (int fd, off64_t at, off64_t size, unsigned flags), (fd, at, size, flags))
 
 int statvfs64(const char *path, struct statvfs64 *status)
 {

@@ -200,8 +200,7 @@ def replay_for_repair(logs: Sequence[Path], *, accept_loss: bool) -> bool:
         if not accept_loss and (damage := why_incomplete(data_dir, only_damage=True)):
             raise CommandError(damage)
         with _lock_data_directory(data_dir):
-            streams = _stored_streams(data_dir) or ()
-            replay_offline(data_dir, load_manifest(data_dir), server_id_in(data_dir), streams)
+            replay_offline(data_dir, load_manifest(data_dir))
     return bool(data_dirs)
 
 
@@ -216,7 +215,7 @@ def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[Repai
     with _lock_data_directory(data_dir):
         manifest = load_manifest(data_dir)
         streams = _stored_streams(data_dir)
-        replay_offline(data_dir, manifest, server_id_in(data_dir), streams or ())
+        replay_offline(data_dir, manifest)
         is_in_place = log_key(partition.absolute()) == key
         entry = manifest.get(key) if is_in_place else None
         # Without the metadata, leave the decision to the server that the manifest belongs to.

@@ -69,6 +69,8 @@ class StorageService(BaseServerService):
 
     async def remember_boot(self) -> None:
         """Record that since the machine booted, this server has registered and has opened every log."""
+        if self.write_ahead.awaits_replay:
+            return
         try:
             # Until it is written again, the manifest may promise messages that a power failure has lost.
             await trio.to_thread.run_sync(self.log_resources.manifest.flush)

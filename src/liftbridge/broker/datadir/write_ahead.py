@@ -9,12 +9,10 @@ The calls block, and raise OSError.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection
 from pathlib import Path
 
 from liftbridge.broker.datadir.boot_marker import power_may_be_lost
-from liftbridge.broker.datadir.manifest import complete_migration, load_manifest, mark_unrecorded
-from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.broker.datadir.manifest import load_manifest
 from liftbridge.log import WriteAheadLog
 from liftbridge.log.files import log_directory
 from liftbridge.log.manifest import Manifest
@@ -43,13 +41,7 @@ def why_incomplete(data_dir: Path, *, only_damage: bool = False) -> str:
     return ""
 
 
-def replay_offline(
-    data_dir: Path, manifest: Manifest, broker: str, streams: Collection[StreamRecord]
-) -> bool:
-    """Replay and delete the file, and return whether there was one. The caller holds the directory's lock."""
-    if not (manifest.write_ahead_id or (data_dir / WRITE_AHEAD_FILE).exists()):
-        return False
-    mark_unrecorded(manifest, broker, streams)  # because the manifest is written
-    complete_migration(manifest)
-    WriteAheadLog(data_dir, manifest).clear()
-    return True
+def replay_offline(data_dir: Path, manifest: Manifest) -> None:
+    """Replay and delete the file, if there is one. The caller holds the lock of the directory."""
+    # A damaged manifest has to stay as it is until a server has added the logs that it lacks.
+    WriteAheadLog(data_dir, manifest if manifest.is_intact else Manifest(is_intact=False)).clear()

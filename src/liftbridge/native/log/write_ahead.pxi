@@ -71,7 +71,7 @@ cdef class WriteAheadRing:
     cdef bytes file_id
     cdef object lock  # keeps `close` from returning while a frame gets its logs
     cdef uint64_t capacity, window
-    cdef uint64_t head  # the position of the next frame
+    cdef readonly uint64_t head  # the position of the next frame
     cdef int64_t previous  # the position of the last frame
     cdef double syncs_owed
 
