@@ -359,7 +359,9 @@ async def test_flush_of_many_logs_needs_a_worker_only_for_a_new_segment(nursery,
             waiter = bad if log is logs[4] else good
             flusher.request(log.writer, waiter.done, waiter.failed)
         patch.setattr(
-            flusher_module, "_sync_all", lambda some, *rest: in_workers.extend(some) or sync_all(some, *rest)
+            flusher_module,
+            "_sync_all",
+            lambda progress, some: in_workers.extend(some) or sync_all(progress, some),
         )
         await flusher.drain()
     assert in_workers == [logs[0].writer]

@@ -130,7 +130,8 @@ class GroupCommitFlusher(FlushScheduler):
 
     async def _wait_for_flush(self) -> None:
         while self._running:
-            self._flush_done = self._flush_done or trio.Event()
+            if self._flush_done is None:
+                self._flush_done = trio.Event()
             await self._flush_done.wait()
 
     def _raise_unexpected_error(self) -> None:

@@ -1,6 +1,7 @@
 # Decides when a leader appends a small batch, so that concurrent messages share one commit.
 #
-# Every batch costs each replica a write, a report and at least part of a sync, however few messages it has. A batch therefore waits
+# Every batch costs each replica a write, a report and at least part of a sync, however few messages it has. A
+# batch therefore waits
 # - for the acks of the previous one, and then
 # - for the publishers that have received these acks. Without this, publishers that wait for each ack fall into two
 #   groups, and each group waits for the commit of the other.
