@@ -385,6 +385,8 @@ class LogAppender:
 WRITE_AHEAD_PAGE: Final[int]
 WRITE_AHEAD_FRAMES: Final[int]
 
+def stored_frame_size(length: int) -> int: ...
+
 class WriteAheadRing:
     fd: Final[int]
     pending: Final[dict[Any, int]]

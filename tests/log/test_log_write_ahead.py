@@ -60,9 +60,10 @@ def test_only_an_interrupted_write_explains_a_missing_frame(server):
     data, file_id = stored(server)
     harmless = []
     for page in range(CAPACITY // PAGE):
-        damaged = bytearray(data)
-        damaged[PAGE * (1 + page) + 100] ^= 1
-        if not parse_content(bytes(damaged), file_id).damage:
+        start, flipped = PAGE * (1 + page), bytearray(data)
+        flipped[start + 100] ^= 1
+        assert parse_content(bytes(flipped), file_id).damage
+        if not parse_content(data[:start] + bytes(PAGE) + data[start + PAGE :], file_id).damage:
             harmless.append(page)
     assert harmless == [2, 3, 4]
 

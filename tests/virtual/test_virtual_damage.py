@@ -199,6 +199,7 @@ async def test_departure(cluster, case):
         "deleted,last-in-sync,power-lost,late,plain",
         "cut,leader,power-lost,late,truncation",
         "flip-middle,follower,torn,on-time,compaction",
+        "flip-end,last-in-sync,power-lost,late,compaction",
         "older,only-copy,killed,on-time,retention",
     ],
 )
@@ -226,8 +227,7 @@ async def test_write_ahead(cluster, case):
         setup,
         killed_at=None if damage == "intact" else world.now(),
         manifest_damaged=False,
-        # Only damage that may look like an interrupted write can excuse the truncation of a late partner.
-        partner_is_late=is_late and damage not in ("deleted", "cut"),
+        partner_is_late=is_late and damage == "older",  # only then can the victim overlook its loss
         written_ahead=written if damage == "intact" else (),
     )
 

@@ -104,7 +104,8 @@ async def test_recover_replays_the_file_or_lists_the_logs_as_incomplete(cluster,
     with planned_recovery(directory, print) as recovery:
         kinds = [kind for kind, _ in recovery.losses.values()]
     assert kinds.count("incomplete") >= len(STREAMS) if is_lost else not kinds
-    assert is_lost or value("c", ROUNDS - 1).decode() in run_log("dump", directory)[1]
+    output = run_log("dump", directory)[1]
+    assert ("because it is missing" if is_lost else value("c", ROUNDS - 1).decode()) in output
 
 
 @scenario
@@ -112,9 +113,9 @@ async def test_missing_file_is_reported(cluster):
     path = await fill(cluster)
     directory = lose_power(cluster)
     path.unlink()
-    for action in ("verify", "repair"):
+    for action, expected in (("verify", 2), ("repair", 1)):
         status, output = run_log(action, directory)
-        assert status == 2 and "because it is missing" in output and "--accept-loss" in output
+        assert status == expected and "because it is missing" in output and "--accept-loss" in output
     await start(cluster, "s1")
     await wait_log("s1", "cannot be replayed completely, because it is missing")
 

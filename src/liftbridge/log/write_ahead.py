@@ -190,6 +190,8 @@ class WriteAheadLog:
         elif self._identities is None:
             self._unreplayed = self._read()
             self._identities = set(self._unreplayed.logs)
+            if self._identities:
+                logger.info("replaying %s into %d logs", self._path, len(self._identities))
         if (content := self._unreplayed) is None:
             return
         for key in first:
@@ -229,7 +231,7 @@ class WriteAheadLog:
         if content.damage:
             logger.error(
                 "%s cannot be replayed completely, because %s. If the machine has lost power, the logs may "
-                "lack their last messages. Replicas lead only after they are compared with all others",
+                "lack their last messages. Other replicas supply those; without any, they are lost",
                 self._path,
                 content.damage,
             )

@@ -13,6 +13,9 @@ A position counts the bytes since the file was created, and the frame is stored 
 capacity. Frames begin on a page of their own, so an interrupted write cannot harm the preceding ones. No
 publisher knows the id, so a message cannot pass for a frame.
 
+Each sector of 512 bytes holds 508 bytes of a frame and their CRC-32C. A power failure leaves every sector
+either old or new, so a sector with a wrong checksum is damage even in the newest frame.
+
 A frame takes at most an eighth of the capacity. An interrupted write can therefore destroy only frames that
 began more than seven eighths before the end of the newest intact one. Any other missing frame is damage.
 
@@ -30,7 +33,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, WRITE_AHEAD_FRAMES, WRITE_AHEAD_PAGE, WriteAheadRing, crc32c
+from liftbridge._log import (
+    SEGMENT_HEADER_BYTES,
+    WRITE_AHEAD_FRAMES,
+    WRITE_AHEAD_PAGE,
+    WriteAheadRing,
+    crc32c,
+    stored_frame_size,
+)
 from liftbridge.log.files import FILE_MODE, LogKey, sync_data
 from liftbridge.util.durable_files import sync_directory, write_all
 
@@ -46,6 +56,10 @@ _FRAME_BYTES = _FRAME_START.size + _FRAME_FIELDS.size
 _IDENTITY = struct.Struct("<16sI")
 _ENTRY = struct.Struct("<20sIqqQ")
 _MAX_SEGMENT_END = 1 << 32
+_SECTOR = 512
+_SECTOR_CONTENT = _SECTOR - _CHECKSUM.size
+_UNUSED_SECTOR = bytes(_SECTOR)
+_PAGE_CONTENT = WRITE_AHEAD_PAGE // _SECTOR * _SECTOR_CONTENT
 
 
 class SegmentBytes(NamedTuple):
@@ -78,7 +92,7 @@ class _Frame(NamedTuple):
 
     @property
     def end(self) -> int:
-        return self.position + _whole_pages(_FRAME_BYTES + len(self.entries))
+        return self.position + stored_frame_size(_FRAME_BYTES + len(self.entries))
 
 
 def identity_of(key: LogKey) -> bytes:
@@ -114,8 +128,11 @@ def encode_content(content: WriteAheadContent) -> bytes:
     )
     rest = _FRAME_FIELDS.pack(_FRAME_BYTES + len(entries), 0, -1) + entries
     frame = _FRAME_START.pack(content.file_id, crc32c(rest)) + rest
-    capacity = _whole_pages(len(frame))
-    return _encode_header(content.file_id, capacity) + frame.ljust(capacity, b"\0")
+    capacity = stored_frame_size(len(frame))
+    sectors = (
+        _encode_sector(frame[at : at + _SECTOR_CONTENT]) for at in range(0, len(frame), _SECTOR_CONTENT)
+    )
+    return _encode_header(content.file_id, capacity) + b"".join(sectors).ljust(capacity, b"\0")
 
 
 def _encode_header(file_id: bytes, capacity: int) -> bytes:
@@ -123,8 +140,9 @@ def _encode_header(file_id: bytes, capacity: int) -> bytes:
     return (fields + _CHECKSUM.pack(crc32c(fields))).ljust(WRITE_AHEAD_PAGE, b"\0")
 
 
-def _whole_pages(length: int) -> int:
-    return -(-length // WRITE_AHEAD_PAGE) * WRITE_AHEAD_PAGE
+def _encode_sector(content: bytes) -> bytes:
+    content = content.ljust(_SECTOR_CONTENT, b"\0")
+    return content + _CHECKSUM.pack(crc32c(content))
 
 
 def read_content(path: Path, expected_id: bytes) -> WriteAheadContent:
@@ -160,7 +178,7 @@ def parse_content(data: bytes, expected_id: bytes) -> WriteAheadContent:
 
     Without that id nothing counts as damage, because the creation of the file may have been interrupted.
     """
-    ring = memoryview(data)[WRITE_AHEAD_PAGE:]
+    ring = data[WRITE_AHEAD_PAGE:]
     _, file_id, capacity = _HEADER.unpack(data[: _HEADER.size].ljust(_HEADER.size))
     damage = ""
     if not data.startswith(_encode_header(file_id, capacity)[: _HEADER.size + _CHECKSUM.size]):
@@ -174,7 +192,11 @@ def parse_content(data: bytes, expected_id: bytes) -> WriteAheadContent:
         damage = "it is too short"
     else:
         ring = ring[:capacity]
-    frames = sorted(_intact_frames(ring, file_id)) if file_id else []
+    sectors = [ring[at : at + _SECTOR] for at in range(0, len(ring), _SECTOR)]
+    if any(each != _UNUSED_SECTOR and each != _encode_sector(each[:_SECTOR_CONTENT]) for each in sectors):
+        damage = damage or "a sector is damaged"
+    stored = memoryview(b"".join(each[:_SECTOR_CONTENT] for each in sectors))
+    frames = sorted(_intact_frames(stored, file_id)) if file_id else []
     content = WriteAheadContent(file_id)
     if not _add_entries(content, frames) or _has_gap(frames, len(ring)):
         damage = damage or "a frame is damaged"
@@ -183,10 +205,11 @@ def parse_content(data: bytes, expected_id: bytes) -> WriteAheadContent:
 
 
 def _intact_frames(ring: memoryview, file_id: bytes) -> Iterator[_Frame]:
+    """Yield the frames of a ring from which the checksums of the sectors have been removed."""
     # Frames do not overlap, except that an interrupted write leaves the header of one that it has not
     # completed. The budget keeps a file full of such headers from taking quadratic time.
     budget = 3 * len(ring)
-    for start in range(0, len(ring) - _FRAME_BYTES + 1, WRITE_AHEAD_PAGE):
+    for start in range(0, len(ring) - _FRAME_BYTES + 1, _PAGE_CONTENT):
         found_id, checksum = _FRAME_START.unpack_from(ring, start)
         length, position, previous = _FRAME_FIELDS.unpack_from(ring, start + _FRAME_START.size)
         if found_id != file_id or not _FRAME_BYTES <= length <= min(len(ring), budget):

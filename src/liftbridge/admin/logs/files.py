@@ -193,12 +193,17 @@ def check_replayed(logs: Sequence[Path]) -> None:
             raise CommandError(problem)
 
 
-def replay_for_repair(logs: Sequence[Path], *, accept_loss: bool) -> bool:
+def write_ahead_damage(logs: Sequence[Path]) -> str:
+    """Return a description of the loss if a replay cannot complete the logs, and otherwise ""."""
+    return "\n".join(
+        filter(None, (why_incomplete(each, only_damage=True) for each in _data_directories(logs)))
+    )
+
+
+def replay_for_repair(logs: Sequence[Path]) -> bool:
     """Replay the write-ahead log if the logs need that, and return whether they did. Raises CommandError."""
     data_dirs = [each for each in _data_directories(logs) if why_incomplete(each)]
     for data_dir in data_dirs:
-        if not accept_loss and (damage := why_incomplete(data_dir, only_damage=True)):
-            raise CommandError(damage)
         with _lock_data_directory(data_dir):
             replay_offline(data_dir, load_manifest(data_dir))
     return bool(data_dirs)

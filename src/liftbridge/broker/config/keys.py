@@ -144,7 +144,8 @@ class StreamsConfig:
     sync_bytes: int = _option(values.size(1), 8_388_608)
     """† With the sync policy `interval`, the number of unsynced bytes that triggers an early sync."""
     write_ahead_bytes: int = _option(values.size(0, 1 << 30), 32 << 20)
-    """† The size of the file through which many partitions share one sync. 0 syncs each separately."""
+    """† The size of the file through which many partitions share one sync, rounded up to a multiple of
+    32 KiB. At most 1 GiB; 0 syncs each partition separately."""
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ from liftbridge.log import WriteAheadLog
 from liftbridge.log.files import log_directory
 from liftbridge.log.manifest import Manifest
 from liftbridge.log.write_ahead_file import WRITE_AHEAD_FILE, key_of, read_content
-from liftbridge.log.write_ahead_replay import needs_replay
+from liftbridge.log.write_ahead_replay import needs_replay, replay
 
 
 def why_incomplete(data_dir: Path, *, only_damage: bool = False) -> str:
@@ -30,7 +30,8 @@ def why_incomplete(data_dir: Path, *, only_damage: bool = False) -> str:
     if content.damage:
         return (
             f"the logs may lack their last messages: {path} cannot be replayed completely, because "
-            f"{content.damage}; start the server, or run `{repair} --accept-loss` to keep what is left"
+            f"{content.damage}; unless you can restore that file, go on without them by starting the server, "
+            f"or with `{repair} --accept-loss`"
         )
     logs = {} if only_damage else {key_of(identity): pieces for identity, pieces in content.logs.items()}
     if any(needs_replay(log_directory(data_dir, key), key, pieces) for key, pieces in logs.items()):
@@ -39,6 +40,14 @@ def why_incomplete(data_dir: Path, *, only_damage: bool = False) -> str:
             f"start the server, or run `{repair}`"
         )
     return ""
+
+
+def complete_logs(data_dir: Path, manifest: Manifest) -> str:
+    """Replay the file without deleting it, and return its damage or "". The caller holds the lock."""
+    content = read_content(data_dir / WRITE_AHEAD_FILE, manifest.write_ahead_id)
+    for identity, pieces in content.logs.items():
+        replay(log_directory(data_dir, key_of(identity)), key_of(identity), pieces)
+    return content.damage
 
 
 def replay_offline(data_dir: Path, manifest: Manifest) -> None:

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from liftbridge.admin.logs.files import repair_partition, replay_for_repair
+from liftbridge.admin.logs.files import repair_partition, replay_for_repair, write_ahead_damage
 from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.cli.common.output import note
 from liftbridge.cli.logs.dump import finding_as_text
@@ -28,8 +28,15 @@ _OTHER_REPLICAS = (
 def repair_all(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
     """Repair the logs or list their damage, and return the exit status. Raises CommandError or OSError."""
     left = is_pending = False
-    if replay_for_repair(partitions, accept_loss=options.accept_loss):
-        note("the write-ahead log has been replayed into the logs")
+    if (loss := write_ahead_damage(partitions)) and not options.accept_loss:
+        note(loss)
+        return 1
+    if replay_for_repair(partitions):
+        note(
+            "the write-ahead log is given up; any log of this server may lack its last messages"
+            if loss
+            else "the write-ahead log has been replayed into the logs"
+        )
     for partition in partitions:
         inspector = LogInspector(partition, promised=promise_of(partition))
         damage = [item for item in inspector.items() if isinstance(item, InspectionFinding) and item.damage]

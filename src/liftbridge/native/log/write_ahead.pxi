@@ -10,6 +10,9 @@
 
 cdef enum:
     RING_PAGE = 4096
+    SECTOR = 512
+    SECTOR_CONTENT = 508  # followed by its checksum
+    PAGE_CONTENT = 4064
     FRAMES_PER_RING = 8  # the largest frame has this share of the capacity
     # A disk writes about this much in the time of one request, so a second copy of a longer tail would cost more than
     # it saves.
@@ -42,8 +45,21 @@ cdef size_t entry_bytes(LogAppender log) noexcept:
     return sizeof(entry_header) + end - log._synced_end
 
 
-cdef inline size_t whole_pages(size_t length) noexcept:
-    return (length + RING_PAGE - 1) // RING_PAGE * RING_PAGE
+cpdef size_t stored_frame_size(size_t length) noexcept:
+    """Return the size of the whole pages that hold a frame of this length."""
+    return (length + PAGE_CONTENT - 1) // PAGE_CONTENT * RING_PAGE
+
+
+cdef void spread_over_sectors(uint8_t* frame, size_t length, size_t size) noexcept nogil:
+    """Expand a frame in place to its stored size, with a checksum at the end of each sector."""
+    cdef size_t sector = size // SECTOR
+    cdef uint32_t crc
+    memset(frame + length, 0, sector * SECTOR_CONTENT - length)
+    while sector:
+        sector -= 1
+        memmove(frame + sector * SECTOR, frame + sector * SECTOR_CONTENT, SECTOR_CONTENT)
+        crc = crc32c_any(0, frame + sector * SECTOR, SECTOR_CONTENT)
+        memcpy(frame + sector * SECTOR + SECTOR_CONTENT, &crc, sizeof(crc))
 
 
 cdef list with_small_tails(list logs):
@@ -124,7 +140,8 @@ cdef class WriteAheadRing:
         with self.lock:
             room = self.room()
             for log in logs if self.is_open else ():
-                if (size := entry_bytes(log)) == 0 or length + size > min(room, self.capacity - self.window):
+                size = entry_bytes(log)
+                if size == 0 or stored_frame_size(length + size) > min(room, self.capacity - self.window):
                     continue
                 if log.begin_sync() is None:
                     continue
@@ -139,7 +156,8 @@ cdef class WriteAheadRing:
                     self.pending[log] = self.head
                     self.identities.add(log.identity)
         # At this pace, all pending logs are synced before the room is used up, which keeps the ring about half full.
-        self.syncs_owed += len(self.pending) * whole_pages(length) / <double> max(room, whole_pages(length))
+        size = stored_frame_size(length)
+        self.syncs_owed += len(self.pending) * size / <double> max(room, size)
         if not copied:
             return copied
         try:
@@ -150,7 +168,7 @@ cdef class WriteAheadRing:
         return copied
 
     cdef int write_frame(self, list logs, size_t length) except -1:
-        cdef size_t size = whole_pages(length), at = sizeof(frame_header), start = self.head % self.capacity
+        cdef size_t size = stored_frame_size(length), at = sizeof(frame_header), start = self.head % self.capacity
         cdef size_t before_wrap = min(size, self.capacity - start)
         cdef uint8_t* frame = <uint8_t*> malloc(size)
         cdef frame_header* header = <frame_header*> frame
@@ -161,7 +179,6 @@ cdef class WriteAheadRing:
         try:
             for log in logs:
                 at += write_entry(frame + at, log)
-            memset(frame + length, 0, size - length)
             memcpy(header.file_id, PyBytes_AS_STRING(self.file_id), sizeof(header.file_id))
             header.length = <uint32_t> length
             header.position = self.head
@@ -169,6 +186,7 @@ cdef class WriteAheadRing:
             at = sizeof(header.file_id) + sizeof(header.crc)
             with nogil:
                 header.crc = crc32c_any(0, frame + at, length - at)
+                spread_over_sectors(frame, length, size)
                 error = (
                     write_all(self.fd, frame, before_wrap, RING_PAGE + start)
                     or write_all(self.fd, frame + before_wrap, size - before_wrap, RING_PAGE)

@@ -26,7 +26,7 @@ INSTRUMENTED = ("liftbridge.log",)
 MAX_LENGTH = 256
 FILE_ID = b"0123456789abcdef"
 WORDS = (FILE_ID, b"LBAHEAD1", b"\xff\xff\xff\xff", b"\0\x10\0\0", bytes(8), b"\xff" * 8)
-PAGE, CAPACITY = 4096, 32768
+SECTOR, PAGE, CAPACITY = 512, 4096, 32768
 FRAMES = (3, 11)
 _CRC, _LENGTH = 16, 20  # in a frame's header
 
@@ -72,6 +72,8 @@ def mended(data: bytes) -> bytes:
     for at in range(PAGE, len(content) - _LENGTH - 4, PAGE):
         (length,) = struct.unpack_from("<I", content, at + _LENGTH)
         struct.pack_into("<I", content, at + _CRC, crc32c(data[at + _LENGTH : at + length]))
+    for end in range(PAGE + SECTOR, len(content) + 1, SECTOR):
+        struct.pack_into("<I", content, end - 4, crc32c(content[end - SECTOR : end - 4]))
     return bytes(content)
 
 
