@@ -241,6 +241,12 @@ def test_contradictory_options_fail_before_the_run(arguments, text, capsys):
     assert text in capsys.readouterr().err
 
 
+def test_indented_json_is_not_cut_into_payloads(tmp_path, capsys):
+    (tmp_path / "events.json").write_text('[\n  {"a": 1},\n  {"a": 2}\n]\n')
+    assert main.main(["mixed", "--payloads", str(tmp_path / "events.json")]) == 1
+    assert "is one JSON document" in capsys.readouterr().err
+
+
 def test_new_flags_make_no_abbreviation_ambiguous():
     options = main.parser().parse_args(["mixed", "--rep", "2", "--c", "-"])
     assert (options.repeat, options.csv) == (2, "-")

@@ -7,6 +7,7 @@ Only `PublishBatches` is used for partitions, keys, headers and payloads, so eac
 from __future__ import annotations
 
 import argparse
+import json
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -96,10 +97,15 @@ def _read_payloads(path: Path) -> list[tuple[int, bytes]]:
     if len(data) > MAX_FILE_BYTES:
         raise BenchError(f"{path} is larger than {MAX_FILE_BYTES >> 20} MiB; take a sample with `head`")
     try:
-        lines = decode(data).split("\n")
+        text = decode(data)
     except TextDecodingError as error:
         raise BenchError(f"{path}: {error}") from error
-    payloads = [(number, line.encode()) for number, line in enumerate(lines, 1) if line.strip()]
+    payloads = [(number, line.encode()) for number, line in enumerate(text.split("\n"), 1) if line.strip()]
+    if len(payloads) > 1 and _is_one_json_document(text):
+        raise BenchError(
+            f"{path} is one JSON document, but each line is a payload; for an array, use the output of "
+            "`jq -c '.[]'`, and for an object that of `jq -c .`"
+        )
     if not payloads:
         raise BenchError(f"{path} has no payloads; write one on each line")
     return payloads
@@ -110,3 +116,11 @@ def _header(text: str) -> tuple[str, bytes]:
     if not (name and name.isprintable() and separator):
         raise argparse.ArgumentTypeError(f"{text!r} is not a header; write NAME=VALUE")
     return name, os.fsencode(value)
+
+
+def _is_one_json_document(text: str) -> bool:
+    try:
+        json.loads(text)
+    except (ValueError, RecursionError):
+        return False
+    return True
