@@ -34,6 +34,7 @@ from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.health import ClusterHealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config import ServerConfig
+from liftbridge.broker.config.keys import DEFAULT_DATA_ROOT
 from liftbridge.broker.connections.port import cannot_listen
 from liftbridge.broker.connections.service import ConnectionService, EmbeddedNatsService
 from liftbridge.broker.datadir.foreign_data import refuse_foreign_data
@@ -188,6 +189,12 @@ class LiftbridgeServer:
     @asynccontextmanager
     async def _data_directory(self) -> AsyncIterator[DataDirectory]:
         config = self._config
+        if config.data_dir.parent == DEFAULT_DATA_ROOT:
+            logger.warning(
+                "the messages are stored in %s, which many systems empty at a reboot; set data.dir or "
+                "--data-dir to a permanent directory",
+                config.data_dir,
+            )
         await trio.to_thread.run_sync(refuse_foreign_data, config.data_dir)
         data = await trio.to_thread.run_sync(DataDirectory.open, config.data_dir, config.clustering.server_id)
         try:
