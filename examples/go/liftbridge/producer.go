@@ -81,6 +81,9 @@ func Produce(ctx context.Context, client APIClient, stream string, batches <-cha
 				unanswered = slices.Delete(unanswered, i, i+1)
 			}
 		}
+		watchdog.Reset(maxSilence)
+		call.CloseSend() // servers and proxies limit how many calls a client may cancel
+		<-responses      // closed when the server has ended the call
 		return nil
 	})
 }
