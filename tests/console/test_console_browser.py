@@ -249,13 +249,18 @@ def test_what_a_search_finds_is_exported(tab, stubs):
 
 def test_an_export_that_is_cut_off_saves_nothing(tab):
     half = json.dumps({"text": "{}\n", "count": 1, "scanned": 1}) + "\n"
+    downloads = []
     with tab.at("stream?name=shop-orders") as page:
+        page.on("download", lambda download: downloads.append(download))
         page.route(
             "**/api/export*", lambda route: route.fulfill(body=half, content_type="application/x-ndjson")
         )
         page.get_by_role("button", name="Export").click()
         page.get_by_role("dialog").get_by_role("button", name="Export").click()
         page.get_by_text("cut off, so nothing is saved").wait_for()
+        page.unroute("**/api/export*")
+        complete = exported(page, "jsonl")  # a download of the first export would have come before it
+    assert downloads == [complete]
 
 
 def test_a_message_is_published_again(tab, stubs):

@@ -132,8 +132,9 @@ def test_garbage_frames_raise_an_error(data):
 
 @given(st.binary(max_size=200))
 def test_garbage_headers_raise_an_error(data):
-    with suppress(Http2ConnectionFailure, MalformedHeadersError):
-        RequestHeaderDecoder(16_384).request(data)
+    """Three random bytes can be a valid request, so the block begins with two paths, which none has."""
+    with pytest.raises((Http2ConnectionFailure, MalformedHeadersError)):
+        RequestHeaderDecoder(16_384).request(b"\x84\x84" + data)
 
 
 def test_oversized_header_integers_are_rejected():
