@@ -1,4 +1,4 @@
-# The fault search in virtual time (docs/internals/testing.md). Each night has another seed.
+# The fault searches in virtual time, and fuzzing (docs/internals/testing.md). Each night has another seed.
 name: nightly
 
 on:
@@ -17,7 +17,16 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [virtual-matrix, virtual-damage, virtual-random, virtual-isolation, planted-bugs]
+        target:
+          - virtual-matrix
+          - virtual-damage
+          - virtual-random
+          - virtual-isolation
+          - virtual-groups
+          - virtual-nats
+          - virtual-interest
+          - planted-bugs
+          - fuzz
     steps:
       - uses: actions/checkout@v7
         with:
@@ -25,6 +34,6 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: "3.12"
-      - run: make "$TARGET" MINUTES=120 SEED="$GITHUB_RUN_NUMBER"
+      - run: make "$TARGET" MINUTES=120 SEED="$GITHUB_RUN_NUMBER" FUZZ_SECONDS=420
         env:
           TARGET: ${{ matrix.target }}

@@ -13,7 +13,12 @@ concurrency:
   cancel-in-progress: false
 
 jobs:
+  test:
+    uses: ./.github/workflows/test.yml
+
+  # Everything that publishes depends on this job, and so on the tests.
   wheels:
+    needs: test
     uses: ./.github/workflows/wheels.yml
 
   sbom:
