@@ -16,9 +16,14 @@ export PYTHONDONTWRITEBYTECODE :=
 .DEFAULT_GOAL := help
 
 help:
-	@echo "make build   create .venv and install liftbridge in it"
 	@echo "make run     build, and start a server with an embedded NATS server (liftbridge dev)"
+	@echo "make build   create .venv and install liftbridge in it"
 	@echo "make test    run the unit tests and a few tests of each feature: 3 to 5 minutes on two cores"
+	@echo "make check   format, lint, types, imports, layout, generated code and pages, links"
+	@echo "make docs    regenerate the reference pages, and build the manual as a site in build/docs"
+	@echo "make clean   remove all build output and .venv, but keep ./data"
+	@echo
+	@echo "Longer tests, benchmarks and packaging:"
 	@echo "make test-all  make test, then all other tests, with old releases, other clients and a browser"
 	@echo "make test-long  soak tests at full length, and upgrades and rollbacks of each released version"
 	@echo "make mutants  list the mutations of MUTANTS='liftbridge.core.raft.quorum.*' that no test detects"
@@ -43,15 +48,12 @@ help:
 	@echo "make compatibility  run the tests of each documented feature, write docs/reference/compatibility.md"
 	@echo "make screenshots  write screenshots of the console to build/console and docs/images; needs Chromium"
 	@echo "make fuzz    fuzz every parser of untrusted input for FUZZ_SECONDS=60 each"
-	@echo "make check   format, lint, types, imports, layout, generated code and pages, links"
-	@echo "make docs    regenerate the reference pages, and build the manual as a site in build/docs"
 	@echo "make proto   generate src/liftbridge/proto from proto/*.proto"
 	@echo "make bench   measure this machine (benchmarks/README.md)"
 	@echo "make bench-check  compare the server's cost per message with benchmarks/baseline.json or AGAINST=COMMIT"
 	@echo "make bench-baseline  update benchmarks/baseline.json"
 	@echo "make wheel   build sdist and wheel into dist, and test the wheel in a clean environment"
 	@echo "make test-deploy  test deploy/: the package under systemd, the image, the chart (docs/operations/deployment.md)"
-	@echo "make clean   remove all build output and .venv, but keep ./data"
 	@echo "docs/internals/testing.md explains the long-running tests."
 
 run: build
