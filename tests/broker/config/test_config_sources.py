@@ -173,6 +173,7 @@ OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "streams.sync.policy": ("interval", lambda c: c.streams.sync_policy, "interval"),
     "streams.sync.interval": ("10ms", lambda c: c.streams.sync_interval, 10**7),
     "streams.sync.bytes": ("1024", lambda c: c.streams.sync_bytes, 1024),
+    "streams.write.ahead.bytes": ("0", lambda c: c.streams.write_ahead_bytes, 0),
     "limits.connections": ("5", lambda c: c.limits.connections, 5),
     "limits.streams.per.connection": ("6", lambda c: c.limits.streams_per_connection, 6),
     "limits.request.max.bytes": ("7", lambda c: c.limits.request_max_bytes, 7),

@@ -1,6 +1,5 @@
 """A lane's window follows the rate of its leader, and connections share it fairly."""
 
-import time
 from collections import Counter, deque
 
 import pytest
@@ -114,14 +113,13 @@ async def test_call_does_not_wait_behind_one_for_another_lane(nursery):
 
 
 @pytest.mark.parametrize("lanes", [1, 10, 100])
-def test_silent_lanes_leave_memory_for_a_healthy_one(monkeypatch, lanes):
+def test_silent_lanes_leave_memory_for_a_healthy_one(lanes):
     server = Server()
     silent = [LaneShare(lanes) for _ in range(lanes)]
     for share in silent:
         server.shares.charge(share, share.window)
         assert not server.shares.has_room(share)
-    later = time.monotonic() + 1
-    monkeypatch.setattr(time, "monotonic", lambda: later)
+    server.shares.adjust(TARGET_DELAY)  # the lanes were still active in this period
     server.shares.adjust(1)
     while with_room := list(filter(server.shares.has_room, silent)):
         for share in with_room:
