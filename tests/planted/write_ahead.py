@@ -27,6 +27,19 @@ WRITE_AHEAD = (
         LIFE_CYCLE,
     ),
     Bug(
+        "replay-needs-free-space",
+        [
+            Edit(
+                "log/write_ahead.py",
+                "        identity = identity_of(key)\n",
+                "        identity = identity_of(key)\n"
+                "        if not shutil.disk_usage(self._data_dir).free:\n"
+                "            raise OSError('the disk is full')\n",
+            )
+        ],
+        LIFE_CYCLE,
+    ),
+    Bug(
         "commands-ignore-the-write-ahead-log",
         [Edit("broker/datadir/write_ahead.py", "if not power_may_be_lost(data_dir):", "if True:")],
         LIFE_CYCLE,
