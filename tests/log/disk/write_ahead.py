@@ -159,9 +159,9 @@ class Workload:
             self.server.open(partition)
 
     @contextmanager
-    def _removing(self, *, erases: bool = False) -> Iterator[Log]:
+    def _removing(self, *, erases: bool = False, deletes: bool = False) -> Iterator[Log]:
         before = names_in(self.server.logs[0])
-        self.note("removing")
+        self.note("removing", deletes=deletes)
         yield self.server.logs[0]
         names = sorted(set(before).difference(names_in(self.server.logs[0])))
         assert names, "the step has removed nothing"
@@ -191,7 +191,7 @@ class Workload:
 
     def delete(self) -> None:
         """Delete a replica, which then returns to this server."""
-        with self._removing(erases=True) as log:
+        with self._removing(erases=True, deletes=True) as log:
             log.close()
             ReplicaDirectoryManager(self.root / "streams", "", self.server.shared).delete(log.directory)
             self.server.open(0)
@@ -204,17 +204,17 @@ class Expected:
     required: set[str] = field(default_factory=set)
     removed: set[str] = field(default_factory=set)
     erased: set[str] = field(default_factory=set)
-    is_removing: bool = False
+    is_deleting: bool = False
 
     def apply(self, events: list[Event], at: int) -> None:
         notes = (json.loads(each.data) for each in events[at:] if each.kind is Kind.NOTE)
         if events[at].kind is not Kind.NOTE:
             return
         note = next(notes)
-        self.is_removing = note["what"] == "removing"
+        self.is_deleting = note.get("deletes", False)
         if note["what"] == "acked":
             self.required.update(note["names"])
-        elif self.is_removing:
+        elif note["what"] == "removing":
             self.required.difference_update(next(notes)["names"])
         else:
             self.removed.update(note["names"])
@@ -226,7 +226,7 @@ class Expected:
         with closing(Server(root)) as server:
             server.write_ahead.clear()
             logs = [server.open(partition) for partition in PARTITIONS]
-            if self.is_removing and logs[0].damage:  # a deletion is repeated before its log can be opened
+            if self.is_deleting and logs[0].damage:  # a deletion is repeated before its log can be opened
                 del logs[0]
             assert not any(log.damage for log in logs), f"damaged: {[log.damage for log in logs]}"
             assert all(log.promised.trusted for log in logs) or not self.required, "not trusted"
