@@ -34,7 +34,7 @@ from liftbridge.broker.datadir.identity import (
 from liftbridge.broker.datadir.manifest import complete_migration
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
-from liftbridge.broker.datadir.write_ahead import complete_logs, replay_offline
+from liftbridge.broker.datadir.write_ahead import replay_and_delete, replay_and_keep
 from liftbridge.broker.metadata.initial_journal import (
     create_journal_from,
     expected_refill,
@@ -99,7 +99,7 @@ class ClusterRecovery:
             for each in self.state.brokers.values()
             if each.id != self.server_id and each.state is not BrokerState.REMOVED
         }
-        self._write_ahead_damage = complete_logs(data.path, data.manifest)
+        self._write_ahead_damage = replay_and_keep(data.path, data.manifest)
         self.losses = dict(self._find_losses())
         self._read = StoredConsumerState(data.path, self.state, note).read_offsets(self.losses)
 
@@ -133,7 +133,7 @@ class ClusterRecovery:
     def apply(self) -> Path:
         """Replace the metadata. Returns the directory with the old metadata."""
         data = self._data
-        replay_offline(data.path, data.manifest)
+        replay_and_delete(data.path, data.manifest)
         node_id = new_node_id()
         state = recovered_state(self.state, self.server_id, self.cluster_id, node_id, self._read)
         old = swap_metadata(data, lambda new: create_journal_from(new, state, self.cluster_id, node_id))

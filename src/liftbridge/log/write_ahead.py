@@ -43,7 +43,7 @@ from liftbridge.log.write_ahead_file import (
     create_ring,
     encode_content,
     identity_of,
-    key_of,
+    key_of_identity,
     read_content,
 )
 from liftbridge.log.write_ahead_replay import replay
@@ -53,7 +53,7 @@ from liftbridge.util.durable_files import TEMPORARY_SUFFIX, sync_directory
 # The file is created only if this multiple of its size is free, so that it does not fill the disk itself.
 MIN_FREE_FACTOR = 16
 # The seconds between two attempts to create the file. They increase while the attempts fail.
-FIRST_PAUSE, MAX_PAUSE = 0.25, 60.0
+FIRST_RETRY_DELAY, MAX_RETRY_DELAY = 0.25, 60.0
 # Only frames cause syncs of segments, so the file is cleared after this many seconds without one.
 IDLE_SECONDS = 60.0
 
@@ -101,7 +101,7 @@ class WriteAheadLog:
 
     async def run(self) -> None:
         """Create the file whenever the flusher needs a new one, and clear it when idle, until cancelled."""
-        backoff = ExponentialBackoff(FIRST_PAUSE, MAX_PAUSE)
+        backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
             is_idle = await self._wait_for_work()
             try:
@@ -199,7 +199,7 @@ class WriteAheadLog:
         errors = []
         for identity in list(content.logs):
             try:
-                self._replay(content, key_of(identity))
+                self._replay(content, key_of_identity(identity))
             except OSError as error:  # noqa: PERF203 (one bad file must not block the other logs)
                 errors.append(error)
         if errors and self._identities != set(content.logs):

@@ -99,7 +99,7 @@ def identity_of(key: LogKey) -> bytes:
     return _IDENTITY.pack(key[0].bytes, key[1])
 
 
-def key_of(identity: bytes) -> LogKey:
+def key_of_identity(identity: bytes) -> LogKey:
     stream_id, partition = _IDENTITY.unpack(identity)
     return uuid.UUID(bytes=stream_id), partition
 

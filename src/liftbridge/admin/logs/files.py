@@ -20,7 +20,7 @@ from liftbridge.broker.datadir.manifest import (
     promised_logs,
 )
 from liftbridge.broker.datadir.revision import server_id_in
-from liftbridge.broker.datadir.write_ahead import replay_offline, why_incomplete
+from liftbridge.broker.datadir.write_ahead import replay_and_delete, why_incomplete
 from liftbridge.broker.metadata.journal import JournalError
 from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.core.metadata.model import StreamRecord
@@ -205,7 +205,7 @@ def replay_for_repair(logs: Sequence[Path]) -> bool:
     data_dirs = [each for each in _data_directories(logs) if why_incomplete(each)]
     for data_dir in data_dirs:
         with _lock_data_directory(data_dir):
-            replay_offline(data_dir, load_manifest(data_dir))
+            replay_and_delete(data_dir, load_manifest(data_dir))
     return bool(data_dirs)
 
 
@@ -220,7 +220,7 @@ def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[Repai
     with _lock_data_directory(data_dir):
         manifest = load_manifest(data_dir)
         streams = _stored_streams(data_dir)
-        replay_offline(data_dir, manifest)
+        replay_and_delete(data_dir, manifest)
         is_in_place = log_key(partition.absolute()) == key
         entry = manifest.get(key) if is_in_place else None
         # Without the metadata, leave the decision to the server that the manifest belongs to.
