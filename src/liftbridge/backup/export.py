@@ -328,6 +328,9 @@ class StreamExporter:
         self.messages += end.messages
         advance(left)
 
+    def _record_overtaken(self, gap: lc.Gap) -> None:
+        """Take note of messages that were removed during the export. The client has logged a warning."""
+
     async def _messages(
         self, name: str, number: int, found: lc.PartitionContents
     ) -> AsyncGenerator[Sequence[bytes], None]:
@@ -341,6 +344,7 @@ class StreamExporter:
             resume=True,
             keep_paused=True,
             for_copy=True,
+            on_gap=self._record_overtaken,
         ) as messages:
             while True:
                 with trio.move_on_after(IDLE_TIMEOUT) as limit:

@@ -35,6 +35,7 @@ from liftbridge.core.metadata.model import StreamSettings, settings_of_request
 from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.core.metadata.validation import check_create_stream
 from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.protocol.coverage import Period
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.stream_settings import FIELDS
@@ -50,7 +51,7 @@ class RestoreOptions:
         streams: the streams to restore, with their dead letters. Empty for all.
         name, subjects: a new name and new subjects, if a single stream is restored.
         settings: override the settings in the backup.
-        until: restore no message that is newer than this time, in ns since the epoch.
+        period: the times of the messages to restore.
         consumers: whether the state of consumers is restored.
         what: the word for the operation in messages to the user.
         replaces_empty: whether a stream of the same name is replaced if it never had a message.
@@ -60,7 +61,7 @@ class RestoreOptions:
     name: str | None = None
     subjects: Sequence[str] | None = None
     settings: StreamSettings = field(default_factory=StreamSettings)
-    until: int | None = None
+    period: Period = field(default_factory=Period)
     consumers: bool = True
     what: str = "restore"
     replaces_empty: bool = False

@@ -45,6 +45,7 @@ from liftbridge.broker.stream_state.state import ItemKey, by_key, changes, in_ba
 from liftbridge.client._streams.stream_subjects import several_subjects
 from liftbridge.proto import backup_pb2
 from liftbridge.proto.backup_pb2 import State
+from liftbridge.protocol.coverage import Period
 from liftbridge.util.formatting import duration_text
 from liftbridge.util.printable import printable
 
@@ -108,9 +109,10 @@ class RestoreDryRun:
     async def read_messages(self, block: backup_pb2.Block, next_block: NextBlock) -> None:
         """Process the rest of the backup, from the block that the planning returned. Raises BackupError."""
         for name, planned in self.plan.streams.items():
-            selection = RestoreMessageFilter(
-                self.plan.choices.until, planned.letters_end, compacted=planned.may_be_compacted
-            )
+            period = self.plan.choices.period
+            if planned.parent is not None:
+                period = Period(until=period.until)  # queues may refer to dead letters of any age
+            selection = RestoreMessageFilter(period, planned.letters_end, compacted=planned.may_be_compacted)
             self.streams[name] = RestoredStream(planned, selection)
         await self._begin()
         while not block.HasField("end"):
@@ -119,6 +121,8 @@ class RestoreDryRun:
             elif (stream := self.streams.get(block.partition_end.stream)) is not None:
                 number = block.partition_end.partition
                 end = block.partition_end.next_offset
+                if block.partition_end.cut:
+                    stream.selection.cuts.setdefault(number, end)
                 await self._end_partition(stream, number, stream.selection.cuts.get(number, end))
             block = await next_block()
         for gap in block.end.gaps:

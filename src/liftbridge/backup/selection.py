@@ -1,12 +1,13 @@
-"""Selects the messages of a backup to restore, omitting expired ones and those after a given time.
+"""Selects the messages of a backup to restore, omitting expired ones and those outside a given period.
 
-In a point-in-time restore, each partition is cut before its first message that is newer than the given time.
-New messages will reuse the offsets after the cut, so the restore clamps consumer positions to it (`cuts`).
+Each partition begins with its first message that is not older than the period, and is cut before the first
+that is newer. New messages will reuse the offsets after the cut, so the restore clamps consumer positions to
+it (`cuts`).
 
 In a compacted stream, a placeholder takes the place of an expired message, so that no older value returns.
 
-Invariant: a job that the restored queue counts as dead keeps its dead letter, even if the letter is newer
-than that time. Otherwise the job could not be retried.
+Invariant: a job that the restored queue counts as dead keeps its dead letter, even if the letter is outside
+the period. Otherwise the job could not be retried.
 
 Tests: tests/cli/transfer/test_object_backups.py, tests/cli/transfer/test_cli_backup_state.py.
 """
@@ -15,10 +16,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from itertools import dropwhile
 
 from liftbridge.broker.stream_state.messages import expiry_of
 from liftbridge.core.placeholders import placeholder_for
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.coverage import Period
 from liftbridge.protocol.names import DEAD_LETTER_HEADER
 
 
@@ -26,7 +29,6 @@ class RestoreMessageFilter:
     """The filter that decides which messages of one stream are restored.
 
     Arguments:
-        until: the point in time to restore to, in ns since the epoch, or None for everything.
         letters_end: for a dead-letter stream, the offset after the last dead letter that the restored work
             queues refer to.
 
@@ -34,16 +36,21 @@ class RestoreMessageFilter:
         cuts: the next offsets of the partitions that end earlier than in the backup.
     """
 
-    def __init__(self, until: int | None, letters_end: int = 0, *, compacted: bool = False) -> None:
+    def __init__(self, period: Period, letters_end: int = 0, *, compacted: bool = False) -> None:
         self.cuts: dict[int, int] = {}
-        self._until = until
+        self._period = period
+        self._begun: set[int] = set()  # the partitions that have reached the start of the period
         self._compacted = compacted
         self._letters_end = letters_end
 
     def of(self, partition: int, messages: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
         """Filter the next messages of a partition. Returns those to store, and those that readers get."""
-        if self._until is not None:
-            messages = self._up_to(self._until, partition, messages)
+        if self._period.has_start and partition not in self._begun:
+            messages = list(dropwhile(self._is_too_old, messages))
+            if messages:
+                self._begun.add(partition)
+        if self._period.has_end:
+            messages = self._up_to(self._period.until, partition, messages)
         now = time.time_ns()
         stored = []
         readable = []
@@ -54,6 +61,9 @@ class RestoreMessageFilter:
             elif self._compacted and (message := api_pb2.Message.FromString(each)).key:
                 stored.append(placeholder_for(message).SerializeToString())
         return stored, readable
+
+    def _is_too_old(self, encoded: bytes) -> bool:
+        return api_pb2.Message.FromString(encoded).timestamp < self._period.since
 
     def _up_to(self, until: int, partition: int, messages: Sequence[bytes]) -> list[bytes]:
         kept = []

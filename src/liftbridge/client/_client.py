@@ -42,6 +42,7 @@ from liftbridge.client._streams.stream_subjects import (
     subjects_of,
 )
 from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscription
+from liftbridge.client._subscribe.coverage import warn_of_uncovered
 from liftbridge.client._subscribe.default_partition import DefaultPartitionSubscription
 from liftbridge.client._subscribe.latest import LatestMessageSearch
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
@@ -78,6 +79,7 @@ from liftbridge.client.values import (
     wrong_type,
 )
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.coverage import Period
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.names import CURSORS_STREAM, STREAM_CREATED_HEADER
@@ -809,6 +811,10 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
     async def _stream_ends(self, stream: str) -> StreamEnds:
         """Fetch the current end of each partition, for `_consumer_until`."""
         return await fetch_ends(self._router, stream, self._options.timeout)
+
+    async def _warn_of_uncovered(self, stream: str, partition: int, period: Period) -> None:
+        """Log what a subscription would, for a reader that applies its stop time itself."""
+        await warn_of_uncovered(self._router, stream, partition, period, self._options.timeout)
 
     def _consumer_until(
         self, ends: StreamEnds, group: str, *, start: StartPosition, only: SubscriptionFilter

@@ -68,6 +68,7 @@ from liftbridge.client.values import (
     StreamInfo,
     Timestamp,
 )
+from liftbridge.protocol.coverage import UncoveredPeriod
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.util.termination import interrupt_on_sigterm
 
@@ -83,6 +84,7 @@ __all__ = [
     "AckPolicy",
     "Message",
     "Gap",
+    "UncoveredPeriod",
     "KeyHistory",
     "Progress",
     "StartPosition",

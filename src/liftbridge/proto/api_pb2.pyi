@@ -273,18 +273,22 @@ class FetchMetadataResponse(_message.Message):
     def __init__(self, brokers: _Optional[_Iterable[_Union[Broker, _Mapping]]] = ..., streamMetadata: _Optional[_Iterable[_Union[StreamMetadata, _Mapping]]] = ..., groupMetadata: _Optional[_Iterable[_Union[ConsumerGroupMetadata, _Mapping]]] = ..., producerNumbers: bool = ..., forwardsCalls: bool = ...) -> None: ...
 
 class FetchPartitionMetadataRequest(_message.Message):
-    __slots__ = ("stream", "partition")
+    __slots__ = ("stream", "partition", "withRemovedUntil")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
+    WITHREMOVEDUNTIL_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ...) -> None: ...
+    withRemovedUntil: bool
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., withRemovedUntil: bool = ...) -> None: ...
 
 class FetchPartitionMetadataResponse(_message.Message):
-    __slots__ = ("metadata",)
+    __slots__ = ("metadata", "removedUntil")
     METADATA_FIELD_NUMBER: _ClassVar[int]
+    REMOVEDUNTIL_FIELD_NUMBER: _ClassVar[int]
     metadata: PartitionMetadata
-    def __init__(self, metadata: _Optional[_Union[PartitionMetadata, _Mapping]] = ...) -> None: ...
+    removedUntil: int
+    def __init__(self, metadata: _Optional[_Union[PartitionMetadata, _Mapping]] = ..., removedUntil: _Optional[int] = ...) -> None: ...
 
 class Broker(_message.Message):
     __slots__ = ("id", "host", "port", "partitionCount", "leaderCount")

@@ -146,18 +146,20 @@ class Messages(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class PartitionEnd(_message.Message):
-    __slots__ = ("stream", "partition", "messages", "next_offset", "checksum")
+    __slots__ = ("stream", "partition", "messages", "next_offset", "checksum", "cut")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    CUT_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     messages: int
     next_offset: int
     checksum: int
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[int] = ..., next_offset: _Optional[int] = ..., checksum: _Optional[int] = ...) -> None: ...
+    cut: bool
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[int] = ..., next_offset: _Optional[int] = ..., checksum: _Optional[int] = ..., cut: bool = ...) -> None: ...
 
 class End(_message.Message):
     __slots__ = ("messages", "gaps")
@@ -208,7 +210,7 @@ class Summary(_message.Message):
     def __init__(self, number: _Optional[int] = ..., created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., run: _Optional[str] = ..., parent_run: _Optional[str] = ..., complete: bool = ..., streams: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., new_bytes: _Optional[int] = ...) -> None: ...
 
 class StoredPartition(_message.Message):
-    __slots__ = ("stream", "partition", "first_offset", "next_offset", "truncations", "compacted", "objects", "erasures", "knows_expiry", "missed_deletions")
+    __slots__ = ("stream", "partition", "first_offset", "next_offset", "truncations", "compacted", "objects", "erasures", "knows_expiry", "missed_deletions", "overtaken")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -219,6 +221,7 @@ class StoredPartition(_message.Message):
     ERASURES_FIELD_NUMBER: _ClassVar[int]
     KNOWS_EXPIRY_FIELD_NUMBER: _ClassVar[int]
     MISSED_DELETIONS_FIELD_NUMBER: _ClassVar[int]
+    OVERTAKEN_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     first_offset: int
@@ -229,7 +232,16 @@ class StoredPartition(_message.Message):
     erasures: int
     knows_expiry: bool
     missed_deletions: int
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ..., next_offset: _Optional[int] = ..., truncations: _Optional[int] = ..., compacted: bool = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., erasures: _Optional[int] = ..., knows_expiry: bool = ..., missed_deletions: _Optional[int] = ...) -> None: ...
+    overtaken: _containers.RepeatedCompositeFieldContainer[OffsetRange]
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ..., next_offset: _Optional[int] = ..., truncations: _Optional[int] = ..., compacted: bool = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., erasures: _Optional[int] = ..., knows_expiry: bool = ..., missed_deletions: _Optional[int] = ..., overtaken: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
+
+class OffsetRange(_message.Message):
+    __slots__ = ("first", "next")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    next: int
+    def __init__(self, first: _Optional[int] = ..., next: _Optional[int] = ...) -> None: ...
 
 class StoredObject(_message.Message):
     __slots__ = ("name", "bytes", "messages", "first_offset", "last_offset", "first_time", "newest_time", "checksum", "last_checksum", "expires")

@@ -1,8 +1,8 @@
 """The filter of a subscription: which subjects, keys and headers a message must have.
 
 Servers and tables match messages by the same rules in C (`native/shared/filter_rules.h`). The matching here
-is a client-side fallback for servers without filter support. Servers also validate requests with this class,
-so both sides enforce the same limits.
+is for servers without filter support, and for `subscribe --source`. Servers also validate requests with this
+class, so both sides enforce the same limits.
 
 Invariant: a `SubscriptionFilter` is valid and within the limits.
 """
@@ -126,15 +126,17 @@ class SubscriptionFilter:
         headers = [(name.encode(), value) for name, value in self.headers]
         return [subject.encode() for subject in subjects], list(self.keys), headers
 
-    def passes(self, message: FilterableMessage) -> bool:
+    def passes(self, message: FilterableMessage, suffix: str | None = None) -> bool:
         """Return whether a message matches the filter.
 
-        This is used only with older servers, which add no suffix to the subjects of partition 0.
+        `suffix` is what the message's partition adds to subjects. The default is right for older servers,
+        which add none for partition 0.
         """
         if self.keys and message.key not in self.keys:
             return False
         if self.subjects and not self.has_subject(message.subject):
-            suffix = f".{message.partition}" if message.partition else ""
+            if suffix is None:
+                suffix = f".{message.partition}" if message.partition else ""
             if not self.has_subject(message.subject.removesuffix(suffix)):
                 return False
         found = message.headers

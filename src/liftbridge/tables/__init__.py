@@ -12,14 +12,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Literal
 
-from liftbridge.backup import is_url
 from liftbridge.client._subscribe.subscription import OnGap
 from liftbridge.client._tables.query import TableQuery, TableStart
 from liftbridge.client._tables.table import Table, TableError
 from liftbridge.client.values import StopPosition
+from liftbridge.tables.sources import open_source
 
 __all__ = ["table", "Table", "TableError"]
 
@@ -48,8 +47,8 @@ def table(
 
     Args:
         source: A backup file, a data directory, `s3://bucket/path` for the newest backup there, or
-            `s3://bucket/path#7` for a specific one. If `stop` is a time, the backups made just before and
-            after that time are read.
+            `s3://bucket/path#7` for a specific one. If `start` is a time, all backups of the period are
+            read. If only `stop` is one, the backups made just before and after it are read.
 
     Raises:
         NotFoundError: The source has no such stream or partition.
@@ -62,20 +61,6 @@ def table(
 
 
 def table_of_source(source: str | os.PathLike[str], query: TableQuery) -> Table:
-    """Create a table with the reader that matches the kind of source. This blocks."""
-    if query.latest_per_key:
-        raise ValueError("the latest message per key needs a running server: leave the source out")
-    rows: ObjectBackupSource | DataDirectorySource | BackupFileSource
-    if is_url(source):
-        from liftbridge.tables.object_backup import ObjectBackupSource
-
-        rows = ObjectBackupSource(str(source), query)
-    elif (path := Path(source).absolute()).is_dir():
-        from liftbridge.tables.directory import DataDirectorySource
-
-        rows = DataDirectorySource(path, query)
-    else:
-        from liftbridge.tables.backup import BackupFileSource
-
-        rows = BackupFileSource(path, query)
+    """Create a table of a backup or a data directory. This blocks."""
+    rows = open_source(source, query)
     return Table(query, rows, shares_subjects=rows.shares_subjects)

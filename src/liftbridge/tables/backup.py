@@ -14,12 +14,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
+from liftbridge.backup.coverage import FileCoverage
 from liftbridge.backup.file_format import BackupFileError, check_complete, gap_text, read_blocks
 from liftbridge.client._subscribe.subscription import logger
 from liftbridge.client._tables.query import TableQuery
-from liftbridge.client._tables.table import MessageChunk, TableError
+from liftbridge.client._tables.table import MessageChunk, SourceItem, TableError
 from liftbridge.client.errors import NotFoundError, Reason
-from liftbridge.client.values import Gap
 from liftbridge.native._table import PartitionScanCursor, frames_of_backup
 from liftbridge.proto import api_pb2, backup_pb2
 
@@ -70,15 +70,19 @@ class BackupFileSource:
         text = f"{self._path} has no stream {name!r}; it has {', '.join(others) or 'none'}"
         raise NotFoundError.of(Reason.STREAM_NOT_FOUND, text)
 
-    def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
+    def read(self, enough: Container[int] | None = None) -> Generator[SourceItem, None, None]:
         query = self._query
         spans = {
             each: PartitionScanCursor(query.first or 0, query.last, query.since, query.until)
             for each in self._partitions
         }
+        coverage = FileCoverage(query.period)
         with self._opened() as file:
             size = os.fstat(file.fileno()).st_size
             for block in read_blocks(file, str(self._path)):
+                for period in coverage.uncovered_at(block):
+                    if period.stream == query.stream and period.partition in spans:
+                        yield period
                 frames = bytearray()
                 number = block.messages.partition
                 if block.messages.stream == query.stream and number in spans:

@@ -18,12 +18,15 @@ from liftbridge.broker.datadir.write_ahead import why_incomplete
 from liftbridge.broker.metadata.journal_format import JournalError
 from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.client._tables.query import TableQuery
-from liftbridge.client._tables.table import MessageChunk, TableError
+from liftbridge.client._tables.table import MessageChunk, SourceItem, TableError
 from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.client.values import Gap
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log.errors import LogError
 from liftbridge.native._table import PartitionScanCursor
+from liftbridge.proto import api_pb2
+from liftbridge.protocol.coverage import REMOVED, UncoveredPeriod
+from liftbridge.protocol.grpc_messages import split_messages
 from liftbridge.tables.partition_files import PartitionSegmentReader
 
 
@@ -50,13 +53,14 @@ class DataDirectorySource:
                 first = max(stored.start, purged[number], query.first or 0)
                 self._ranges[files] = range(first, min(stored.stop, query.last + 1))
 
-    def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
+    def read(self, enough: Container[int] | None = None) -> Generator[SourceItem, None, None]:
         query = self._query
         total = sum(map(len, self._ranges.values()))
         before = 0
         for files, offsets in self._ranges.items():
             span = PartitionScanCursor(offsets.start, offsets.stop - 1, query.since, query.until)
             with _table_errors(files.directory):
+                yield from self._uncovered(files, offsets)
                 for found in files.read(span, self._now):
                     if isinstance(found, range):
                         yield Gap(query.stream, files.number, found.start, found.stop)
@@ -67,6 +71,21 @@ class DataDirectorySource:
                     if enough is not None and files.number in enough:
                         break
             before += len(offsets)
+
+    def _uncovered(self, files: PartitionSegmentReader, offsets: range) -> list[UncoveredPeriod]:
+        """Return the part of the period that precedes the oldest message of a partition."""
+        period = self._query.period
+        if not period.has_start or not (end := files.offsets().stop):
+            return []
+        removed_until = self._now
+        for frames in files.read(PartitionScanCursor(offsets.start, end - 1), self._now):
+            if frames and not isinstance(frames, range):
+                oldest = api_pb2.Message.FromString(split_messages(bytes(frames))[0])
+                if not oldest.offset:
+                    return []
+                removed_until = oldest.timestamp
+                break
+        return period.uncovered(self._query.stream, files.number, REMOVED, before=removed_until)
 
 
 @contextmanager

@@ -1,25 +1,24 @@
-"""The table source that reads a backup in object storage.
+"""The table source that reads backups in object storage.
 
 The manifest lists the offsets and times of all objects, so a scan fetches only those that it needs.
 
-Invariant: all scans read the backup that was chosen when the table was created. The table takes no lease, so
-`backup --keep` may delete that backup, which fails the scan.
+Invariant: all scans read the backups that were chosen when the table was created. The table takes no lease,
+so `backup --keep` may delete one of them, which fails the scan.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Generator, Iterator
+from collections.abc import Container, Generator, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import dropwhile
 
 from liftbridge.backup.file_format import gap_text
-from liftbridge.backup.objects.reading import ObjectBackupReader, objects_until
+from liftbridge.backup.objects.history import objects_in
+from liftbridge.backup.objects.reading import ObjectBackupReader
 from liftbridge.backup.reporting import BackupError, BackupFailureKind
 from liftbridge.client._subscribe.subscription import logger
-from liftbridge.client._tables.query import LATEST, TableQuery
-from liftbridge.client._tables.table import MessageChunk, TableError
+from liftbridge.client._tables.query import TableQuery
+from liftbridge.client._tables.table import MessageChunk, SourceItem, TableError
 from liftbridge.client.errors import NotFoundError, Reason
-from liftbridge.client.values import Gap
 from liftbridge.native._table import PartitionScanCursor
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.tables.backup import frames_in_span, gap_affects
@@ -32,7 +31,8 @@ class ObjectBackupSource:
         self._query = query
         with _table_errors():
             self._reader = ObjectBackupReader(url, lambda text: logger.warning("%s", text))
-            manifest = self._manifest = self._reader.manifest(None if query.until == LATEST else query.until)
+            manifest, uncovered = self._reader.manifest([query.stream], query.period)
+        self._manifest = manifest
         store = self._reader.store
         if query.stream not in manifest.streams:
             text = f"{store} has no stream {query.stream!r}; it has {', '.join(manifest.streams) or 'none'}"
@@ -43,11 +43,15 @@ class ObjectBackupSource:
         numbers = query.chosen(range(self.partition_count))
         stored = manifest.partitions.get(query.stream, {})
         self._partitions = [stored[number] for number in numbers if number in stored]
+        self._uncovered = [
+            each for each in uncovered if each.stream == query.stream and each.partition in numbers
+        ]
         for gap in manifest.gaps:
             if gap_affects(gap, query.stream, numbers):
                 logger.warning("%s: %s", store, gap_text(gap))
 
-    def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
+    def read(self, enough: Container[int] | None = None) -> Generator[SourceItem, None, None]:
+        yield from self._uncovered
         query = self._query
         objects_by_partition = [(each, self._objects(each)) for each in self._partitions]
         total = sum(len(objects) for _, objects in objects_by_partition)
@@ -64,16 +68,14 @@ class ObjectBackupSource:
                         yield MessageChunk(
                             number, frames_in_span(block.messages, span, self._reader.store), done / total
                         )
-                    if enough is not None and number in enough:
+                    if span.done or (enough is not None and number in enough):
                         break
 
-    def _objects(self, partition: backup_pb2.StoredPartition) -> list[backup_pb2.StoredObject]:
+    def _objects(self, partition: backup_pb2.StoredPartition) -> Sequence[backup_pb2.StoredObject]:
         query = self._query
         first = query.first or 0
         within = [o for o in partition.objects if o.last_offset >= first and o.first_offset <= query.last]
-        return list(
-            dropwhile(lambda each: each.newest_time < query.since, objects_until(within, query.until))
-        )
+        return objects_in(within, query.period)
 
 
 @contextmanager

@@ -20,7 +20,6 @@ from pathlib import Path
 from liftbridge._log import SEGMENT_HEADER_BYTES, BatchCodec, LogSegment, first_offset_since
 from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.client._subscribe.subscription import logger
-from liftbridge.client._tables.query import EARLIEST
 from liftbridge.client._tables.table import TableError
 from liftbridge.log.encryption_keys import MasterKeyError, MasterKeyring, MissingKeyError, key_of
 from liftbridge.log.errors import LogError
@@ -32,6 +31,7 @@ from liftbridge.log.migration import OLD_NOTES, with_old_notes
 from liftbridge.log.segment_shift import is_shift_name
 from liftbridge.log.segments import scan_through, scan_to
 from liftbridge.native._table import PartitionScanCursor
+from liftbridge.protocol.coverage import EARLIEST
 
 _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log(\.swap)?")
 

@@ -6,5 +6,7 @@ leases.py       announces a running backup or restore to other processes
 incremental.py  decides which messages are sent
 upload.py       a whole backup, up to its manifest
 pruning.py      deletes what no backup needs
-reading.py      chooses a backup and reads it, for restores and tables
+history.py      merges the manifests of successive backups
+reading.py      chooses backups and reads them, for restores and tables
+prefetch.py     runs requests concurrently
 """

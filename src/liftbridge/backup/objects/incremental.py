@@ -26,7 +26,7 @@ from __future__ import annotations
 import time
 import zlib
 from bisect import bisect_right
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import takewhile
@@ -50,6 +50,7 @@ from liftbridge.broker.stream_state.messages import (
     stored_form,
 )
 from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.util.formatting import counted
 
 OBJECT_BYTES = 16 << 20
 """The target size of an object before compression. The block that reaches this size is the last one."""
@@ -182,6 +183,10 @@ class IncrementalBackup(StreamExporter):
     """An export that uploads new objects and fills in `manifest`, except for its summary.
 
     `base` is the previous backup, which may be empty. `usable` lists the objects that can be reused.
+
+    Attributes:
+        missed: for each stream, the number of offsets that were removed after the previous backup, before
+            this one could read them.
     """
 
     def __init__(
@@ -195,6 +200,7 @@ class IncrementalBackup(StreamExporter):
     ) -> None:
         super().__init__(client, names, self._take, reporter)
         self.manifest = BackupManifest()
+        self.missed = Counter[str]()
         self._base = base
         self._usable = usable
         self._uploads = uploads
@@ -212,6 +218,23 @@ class IncrementalBackup(StreamExporter):
                     kept.erasures = old.erasures
                     kept.knows_expiry = old.knows_expiry
                     kept.objects.extend(filter(self._is_usable, old.objects))
+        for name, count in self.missed.items():
+            self._reporter.note(
+                f"retention or a purge has removed {counted(count, 'message')} of stream {name} since backup "
+                f"{self._base.summary.number}, so no backup has them; to keep all, back up more often or "
+                "raise the retention"
+            )
+
+    def _record_overtaken(self, gap: lc.Gap) -> None:
+        self.manifest.partitions[gap.stream][gap.partition].overtaken.add(first=gap.first, next=gap.next)
+        self._count_missed(gap.stream, gap.partition, gap.first, gap.next)
+
+    def _count_missed(self, name: str, number: int, first: int, next_offset: int) -> None:
+        """Count those of some removed offsets that the previous backup lacks, if it has the stream."""
+        if partitions := self._old_partitions(name):
+            end = self._base.end_of(partitions[number]) if number in partitions else 0
+            if count := len(range(max(first, end), next_offset)):
+                self.missed[name] += count
 
     async def _take(self, block: backup_pb2.Block) -> None:
         if block.HasField("messages"):
@@ -272,6 +295,7 @@ class IncrementalBackup(StreamExporter):
                 f"partition {number} of stream {name} has lost messages that the last backup has"
             )
         new = self._new_partition(name, number, found.first_offset, old)
+        self._count_missed(name, number, 0, found.first_offset)
         new.truncations += truncated
         new.missed_deletions += missed
         new.compacted = self._compacted.get(name, True)

@@ -1,7 +1,7 @@
 """Leases: empty objects with which a running backup or restore announces itself to other processes.
 
     leases/backup-<start in ns>-<random>     keeps later backups from starting
-    leases/restore-<number>-<random>         keeps `backup --keep` from deleting backup <number>
+    leases/restore-<number>-<random>         keeps `backup --keep` from deleting backups from <number> on
 
 The owner renews a lease by rewriting it periodically. A lease that is not renewed expires, so a killed
 process blocks others only briefly. Expiry is measured by the storage's clock alone.

@@ -54,9 +54,17 @@ def backup_of(name: str) -> int | None:
     return int(found[1]) if found else None
 
 
+def write_times(store: ObjectStore) -> dict[int, float]:
+    """Return when each existing backup was finished, in seconds by the storage's clock."""
+    listed = store.list(MANIFESTS).items()
+    return {
+        int(match[1]): entry.written for name, entry in listed if (match := _MANIFEST_NAME.fullmatch(name))
+    }
+
+
 def numbers(store: ObjectStore) -> list[int]:
     """Return the numbers of the existing backups, oldest first."""
-    return sorted(int(found[1]) for found in map(_MANIFEST_NAME.fullmatch, store.list(MANIFESTS)) if found)
+    return sorted(write_times(store))
 
 
 def summary(store: ObjectStore, number: int) -> backup_pb2.Summary:
@@ -71,8 +79,8 @@ class BackupManifest:
     """The description of one backup: everything except its messages.
 
     Attributes:
-        erased: the erased offsets and keys, by stream and partition. The objects may still contain them, and
-            readers skip them. This field is set only when two backups are merged, and is never stored.
+        erased: the sorted erased offsets and the erased keys, by stream and partition. The objects may still
+            contain them, and readers skip them. Only merged manifests have this field; it is never stored.
     """
 
     summary: backup_pb2.Summary = field(default_factory=backup_pb2.Summary)
@@ -118,6 +126,19 @@ class BackupManifest:
     def all_partitions(self) -> Iterator[backup_pb2.StoredPartition]:
         for partitions in self.partitions.values():
             yield from partitions.values()
+
+    def is_whole(self, partition: backup_pb2.StoredPartition) -> bool:
+        """Return whether the backup could read a partition to its end."""
+        return partition.next_offset >= 0 and not any(
+            gap.stream == partition.stream and (gap.deleted or partition.partition in gap.partitions)
+            for gap in self.gaps
+        )
+
+    def end_of(self, partition: backup_pb2.StoredPartition) -> int:
+        """Return the offset up to which the backup has read a partition."""
+        if self.is_whole(partition):
+            return partition.next_offset
+        return partition.objects[-1].last_offset + 1 if partition.objects else partition.first_offset
 
     def objects(self) -> Iterator[backup_pb2.StoredObject]:
         for partition in self.all_partitions():

@@ -25,7 +25,7 @@ from liftbridge.backup.objects import manifest as manifests
 from liftbridge.backup.objects.incremental import IncrementalBackup, ObjectUploader
 from liftbridge.backup.objects.leases import StorageLease
 from liftbridge.backup.objects.manifest import DATA, BackupManifest, backup_of, manifest_name
-from liftbridge.backup.objects.pruning import prune
+from liftbridge.backup.objects.pruning import KeepPolicy, prune
 from liftbridge.backup.objects.store import ObjectExistsError, ObjectMissingError, ObjectStore, StorageAddress
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.proto import backup_pb2
@@ -48,7 +48,7 @@ async def back_up(
     reporter: BackupReporter,
     *,
     full: bool,
-    keep: int | None,
+    keep: KeepPolicy | None,
     deletions: bool,
 ) -> BackupAttempt:
     """Make a backup in object storage.
@@ -57,7 +57,7 @@ async def back_up(
 
     Arguments:
         full: whether to send everything, and not only what is new.
-        keep: afterwards delete all but this many complete backups. None keeps all.
+        keep: which backups to keep afterwards. None keeps all.
         deletions: whether a stream that is deleted meanwhile makes the backup incomplete.
     """
     address = StorageAddress.of(url)
@@ -106,6 +106,7 @@ class BackupAttempt:
 
     Attributes:
         messages: the number of uploaded messages.
+        missed: the number of messages that were removed before any backup had read them.
         saved: the streams that were backed up completely.
         deleted: the numbers of the older backups that it has deleted.
     """
@@ -115,6 +116,7 @@ class BackupAttempt:
     ) -> None:
         self.summary = backup_pb2.Summary(run=secrets.token_hex(8))
         self.messages = 0
+        self.missed = 0
         self.saved: list[str] = []
         self.store = store
         self.deleted: list[int] = []
@@ -146,6 +148,7 @@ class BackupAttempt:
             await backup.run()
         fault = backup.fault(deletions=deletions)
         self.messages = uploads.messages
+        self.missed = backup.missed.total()
         self.saved = backup.saved
         self._summarize(backup.manifest, complete=fault is None)
         await _blocking(self._commit, backup.manifest)
@@ -233,7 +236,7 @@ class BackupAttempt:
         text = f"another backup to {self.store} finished first, so this one is discarded; run it again"
         return BackupError(text, BackupFailureKind.EXISTS)
 
-    def clean_up(self, lease: StorageLease, keep: int | None) -> list[int]:
+    def clean_up(self, lease: StorageLease, keep: KeepPolicy | None) -> list[int]:
         """Delete leftovers of interrupted attempts, and old backups. Return the deleted backups' numbers."""
         store = self.store
         number = self.summary.number

@@ -25,6 +25,7 @@ from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, de
 from liftbridge.broker.api.open_subscriptions import SubscriptionRegistry
 from liftbridge.broker.api.publish_servicer import PublishServicer
 from liftbridge.broker.api.stream_admin import warn_about_overlap, warn_about_replicas, warn_about_retention
+from liftbridge.broker.api.stream_description import removed_until
 from liftbridge.broker.api.subscription_heartbeats import SubscriptionHeartbeats
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
@@ -254,6 +255,8 @@ class ApiServicer(PublishServicer):
             ("liftbridge-synced-offset", str(partition.replica_log.synced_offset)),
             ("liftbridge-unsynced-bytes", str(partition.replica_log.unsynced_bytes)),
         )
+        if input_message.withRemovedUntil:
+            response.removedUntil = await removed_until(partition.replica_log)
         return response
 
     # -- subscribing -----------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.log import LogError
-from liftbridge.proto import cluster_pb2
+from liftbridge.proto import api_pb2, cluster_pb2
 
 UNKNOWN = -1
 
@@ -93,10 +93,27 @@ async def _times(replica_log: ReplicaLog, first: int, next_offset: int, *, reads
     newest = replica_log.log.last_timestamp
     if not reads:
         return UNKNOWN, newest
+    oldest = await _oldest_message(replica_log, first, next_offset)
+    return UNKNOWN if oldest is None else oldest.timestamp, newest
+
+
+async def removed_until(replica_log: ReplicaLog) -> int:
+    """Return the time up to which messages may have been removed from the beginning of a log, or 0."""
+    first, next_offset = replica_log.bounds or (0, 0)
+    if not next_offset or not replica_log.is_open:
+        return 0
+    newest = replica_log.log.last_timestamp
+    oldest = await _oldest_message(replica_log, first, next_offset) if first < next_offset else None
+    if oldest is None:
+        return newest if newest > 0 else time.time_ns()
+    return oldest.timestamp if oldest.offset else 0
+
+
+async def _oldest_message(replica_log: ReplicaLog, first: int, next_offset: int) -> api_pb2.Message | None:
     try:
         frames, _ = await trio.to_thread.run_sync(
             replica_log.log.reader.read_frames, first, next_offset, b"", 1
         )
     except (OSError, LogError):
-        return UNKNOWN, newest  # the read error is reported separately, as a problem of the partition
-    return next((message.timestamp for message in messages_in(frames)), UNKNOWN), newest
+        return None  # the read error is reported separately, as a problem of the partition
+    return next(iter(messages_in(frames)), None)

@@ -10,7 +10,7 @@ are read from their first message. The current values of `--from latest-per-key`
 
 The server applies `--subject`, `--key` and `--header`, and this command applies `--key-match`. Without a stop
 position, the command waits for new messages and reconnects until the client's retry timeout expires, or
-forever with `--follow`. `group_member.py` implements `--group`.
+forever with `--follow`. `group_member.py` implements `--group`, and `subscribe_stored.py` `--source`.
 
 Invariant: the output consists of complete messages, each once, in offset order within a partition.
 """
@@ -31,11 +31,13 @@ from liftbridge.admin.reading.time_order import Batches, start_of_newest
 from liftbridge.admin.values import check_text
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
-from liftbridge.cli.common.session import add_connection, completes, fail, run
+from liftbridge.cli.common.session import add_connection, completes, fail, run, run_local
 from liftbridge.cli.messages.filters import SubscribeCommandFilter, add_header_filter
 from liftbridge.cli.messages.formats import add_format_flags, formatter_of
 from liftbridge.cli.messages.group_member import add_group_flags, group_flags_problem, subscribe_as_member
 from liftbridge.cli.messages.positions import add_positions, check_offsets, check_positions
+from liftbridge.cli.messages.subscribe_stored import print_stored
+from liftbridge.protocol.coverage import LATEST, Period
 from liftbridge.util.progress import ProgressBar
 from liftbridge.util.time_order import in_time_order
 
@@ -71,6 +73,8 @@ def parser() -> argparse.ArgumentParser:
     top.add_argument("--count", "-n", type=integer(1), metavar="N", help="stop after N messages")
     top.add_argument("--resume", action="store_true", help="resume the partition if it is paused")
     top.add_argument("--read-replica", action="store_true", help="allow reading from any in-sync replica")
+    text = "read from this backup file, s3://BUCKET/PATH or data directory instead of a server"
+    completes(top.add_argument("--source", metavar="PATH", help=text), "file")
     add_group_flags(top)
     chosen = top.add_argument_group("filters", "A message is printed only if it matches all filters.")
     chosen.add_argument(
@@ -96,6 +100,8 @@ def parser() -> argparse.ArgumentParser:
 def _command(options: argparse.Namespace) -> int:
     if problem := group_flags_problem(options):
         return fail(options, ExitStatus.USAGE, problem)
+    if options.source is not None:
+        return run_local(options, lambda: print_stored(options))
     # If the command would stop by itself, Ctrl-C counts as an interruption rather than as success.
     endless = options.stop is None and options.count is None and not options.reverse
     if options.group is not None:
@@ -332,6 +338,9 @@ class _PartitionReader:
         from liftbridge.client.values import nanoseconds_of
 
         floor = nanoseconds_of(stop) if reverse and is_time(stop) else None  # type: ignore[arg-type]
+        if floor is not None:
+            ceiling = nanoseconds_of(start) if is_time(start) else LATEST  # type: ignore[arg-type]
+            await self._client._warn_of_uncovered(self._options.stream, number, Period(floor, ceiling))
         subscription = self._client.subscribe(
             self._options.stream,
             number,

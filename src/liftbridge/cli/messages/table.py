@@ -7,6 +7,7 @@ import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -236,5 +237,6 @@ def _write(options: argparse.Namespace, table: Table, output: CommandOutput) -> 
                 "columns": table.columns,
                 "misfits": table.misfits,
                 "missing": table.missing,
+                "uncovered": [asdict(period) for period in table.uncovered],
             },
         )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
@@ -14,7 +15,7 @@ from liftbridge.admin.backup_files import write_backup, write_backup_file
 from liftbridge.admin.deferred import lc, trio
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
-from liftbridge.admin.values import check_text
+from liftbridge.admin.values import check_text, duration
 from liftbridge.backup import is_url
 from liftbridge.backup.reporting import BackupError
 from liftbridge.cli.common.output import CommandOutput, TerminalReporter
@@ -46,11 +47,23 @@ def parser() -> argparse.ArgumentParser:
         "--keep", type=integer(1), metavar="N", help="afterwards delete all but the newest N complete backups"
     )
     stored.add_argument(
+        "--keep-for",
+        type=argument(_positive_duration),
+        metavar="DURATION",
+        help="afterwards delete the backups that are older than this, such as 400d, unless --keep keeps them",
+    )
+    stored.add_argument(
         "--full", action="store_true", help="upload all messages, not only those since the last backup"
     )
     add_connection(top)
     top.set_defaults(run=lambda options: run(options, _backup))
     return top
+
+
+def _positive_duration(text: str) -> timedelta:
+    if (age := duration(text)) <= timedelta(0):
+        raise ValueError(f"{text!r} would delete all older backups; if you want that, write --keep 1")
+    return age
 
 
 async def _backup(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
@@ -60,8 +73,9 @@ async def _backup(options: argparse.Namespace, client: lc.Client, output: Comman
     if is_url(options.output):
         await _to_storage(options, client, output, names)
         return
-    if options.keep is not None:
-        raise CommandError("--keep is for object storage, such as -o s3://BUCKET/PATH", ExitStatus.USAGE)
+    if options.keep or options.keep_for:
+        flag = "--keep" if options.keep else "--keep-for"
+        raise CommandError(f"{flag} is for object storage, such as -o s3://BUCKET/PATH", ExitStatus.USAGE)
     path = Path(options.output)
     if options.output == "-":
         await _to_output(options, client, output, names)
@@ -93,15 +107,17 @@ async def _backup(options: argparse.Namespace, client: lc.Client, output: Comman
 async def _to_storage(
     options: argparse.Namespace, client: lc.Client, output: CommandOutput, names: Sequence[str]
 ) -> None:
+    from liftbridge.backup.objects.pruning import KeepPolicy
     from liftbridge.backup.objects.upload import back_up
 
+    keep = KeepPolicy(options.keep or 1, options.keep_for) if options.keep or options.keep_for else None
     upload = await back_up(
         options.output,
         client,
         names,
         TerminalReporter(),
         full=options.full,
-        keep=options.keep,
+        keep=keep,
         deletions=not options.all,
     )
     made = upload.summary
@@ -120,6 +136,7 @@ async def _to_storage(
             "messages": made.messages,
             "bytes": made.bytes,
             "sent_messages": upload.messages,
+            "missed_messages": upload.missed,
             "sent_bytes": store.sent,
             "requests": store.requests,
             "deleted_backups": deleted,

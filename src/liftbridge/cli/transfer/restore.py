@@ -20,8 +20,9 @@ from liftbridge.admin.values import check_text, subject_list, time_value
 from liftbridge.backup import is_url
 from liftbridge.cli.common.output import CommandOutput, TerminalReporter
 from liftbridge.cli.common.parsing import CommandParser, argument
-from liftbridge.cli.common.session import add_connection, completes, connect, run, run_local
+from liftbridge.cli.common.session import add_connection, completes, connect, fail, run, run_local
 from liftbridge.cli.streams.settings import add_settings
+from liftbridge.protocol.coverage import EARLIEST, LATEST, Period, describe_uncovered
 from liftbridge.util.formatting import time_as_text
 
 if TYPE_CHECKING:
@@ -56,8 +57,17 @@ def parser() -> argparse.ArgumentParser:
         help="restore under this name, which also becomes the stream's NATS subject",
     )
     top.add_argument(
+        "--from",
+        dest="since",
+        type=argument(_nanoseconds),
+        default=EARLIEST,
+        metavar="TIME",
+        help="restore only the messages from this time on, from all backups in object storage that have some",
+    )
+    top.add_argument(
         "--until",
         type=argument(_nanoseconds),
+        default=LATEST,
         metavar="TIME",
         help="restore only the messages up to this time, such as 2026-03-01T12:00:00Z or '2h ago'",
     )
@@ -97,6 +107,8 @@ def _nanoseconds(text: str) -> int:
 
 
 def _run(options: argparse.Namespace) -> int:
+    if options.until < options.since:
+        return fail(options, ExitStatus.USAGE, "--until is before --from")
     if not options.dry_run and not options.list:
         return run(options, _restore)
     output = CommandOutput(as_json=options.json)
@@ -134,7 +146,7 @@ def _list(options: argparse.Namespace, output: CommandOutput) -> None:
 @contextmanager
 def _blocks(options: argparse.Namespace) -> Iterator[NextBlock]:
     """Open the backup, and yield an async function that returns its next block."""
-    with _stored_blocks(options) if is_url(options.file) else open_backup_file(options.file) as blocks:
+    with _stored_blocks(options) if is_url(options.file) else _file_blocks(options) as blocks:
         # A read from a pipe can block indefinitely, so abandon its thread on Ctrl-C and let the restore clean
         # up.
         yield lambda: trio.to_thread.run_sync(next, blocks, abandon_on_cancel=True)
@@ -145,7 +157,26 @@ def _stored_blocks(options: argparse.Namespace) -> Iterator[Iterator[backup_pb2.
     from liftbridge.backup.objects.reading import ObjectBackupReader
 
     with closing(ObjectBackupReader(options.file, CommandOutput(as_json=options.json).note)) as reader:
-        yield reader.blocks(options.stream, options.until)
+        yield reader.blocks(options.stream, Period(options.since, options.until))
+
+
+@contextmanager
+def _file_blocks(options: argparse.Namespace) -> Iterator[Iterator[backup_pb2.Block]]:
+    from liftbridge.backup.coverage import FileCoverage
+
+    def checked(blocks: Iterator[backup_pb2.Block]) -> Iterator[backup_pb2.Block]:
+        coverage = FileCoverage(Period(options.since, options.until))
+        uncovered = []
+        for block in blocks:
+            uncovered += coverage.uncovered_at(block)
+            if block.HasField("end"):
+                chosen = (each for each in uncovered if not options.stream or each.stream in options.stream)
+                for text in describe_uncovered(chosen):
+                    CommandOutput(as_json=options.json).note(text)
+            yield block
+
+    with open_backup_file(options.file) as blocks:
+        yield checked(blocks)
 
 
 def restore_choices(options: argparse.Namespace, **others: Any) -> RestoreOptions:
@@ -159,7 +190,8 @@ def restore_choices(options: argparse.Namespace, **others: Any) -> RestoreOption
 
 
 def _choices(options: argparse.Namespace) -> RestoreOptions:
-    return restore_choices(options, streams=options.stream, name=options.name, until=options.until)
+    period = Period(options.since, options.until)
+    return restore_choices(options, streams=options.stream, name=options.name, period=period)
 
 
 async def _dry_run(options: argparse.Namespace, output: CommandOutput) -> None:

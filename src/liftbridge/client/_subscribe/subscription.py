@@ -40,6 +40,7 @@ import anyio.lowlevel
 from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, RetryBudget, is_temporary
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._subscribe.coverage import warn_of_uncovered
 from liftbridge.client._subscribe.responses import ReceivedBatch, Response, decoded, encoded, record_at
 from liftbridge.client._tracing.tracing import receiving
 from liftbridge.client._util.time_slice import TimeSliceTimer
@@ -77,6 +78,7 @@ from liftbridge.client.values import (
     partition_of,
 )
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.coverage import EARLIEST, LATEST, Period
 from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFilter
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.names import GAPS_HEADER
@@ -152,6 +154,15 @@ class SubscriptionSpec:
     def keys(self) -> frozenset[bytes]:
         """The keys of the filter, if there are any."""
         return self.filter.keys if self.filter else frozenset()
+
+    @property
+    def period(self) -> Period:
+        """The range of times, without the positions that are not times."""
+        older, newer = (self.stop, self.start) if self.reverse else (self.start, self.stop)
+        return Period(
+            nanoseconds_of(older) if isinstance(older, (datetime, Timestamp)) else EARLIEST,
+            nanoseconds_of(newer) if isinstance(newer, (datetime, Timestamp)) else LATEST,
+        )
 
     @property
     def is_endless(self) -> bool:
@@ -247,6 +258,15 @@ class Subscription:
         if self.deletions_removed and self._spec.is_endless:
             text = "%s: compaction has removed deletions after offset %d; reload any values from before it"
             logger.warning(text, self._name, self.begin)
+        spec = self._spec
+        try:
+            # Only now is a paused partition resumed, and retention cannot overtake the check.
+            await warn_of_uncovered(
+                self._router, spec.stream, spec.partition, spec.period, self._options.timeout
+            )
+        except BaseException:
+            self.close()
+            raise
         return self
 
     async def __aexit__(

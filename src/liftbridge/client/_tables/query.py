@@ -11,13 +11,12 @@ from liftbridge.client._subscribe.subscription import OnGap
 from liftbridge.client._tables.columns import TableColumnSpec, of_schema
 from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.client.values import StopPosition, Timestamp, nanoseconds_of
+from liftbridge.protocol.coverage import EARLIEST, LATEST, Period
 from liftbridge.protocol.filters import SubscriptionFilter
 
 TableStart = Literal["earliest", "latest_per_key"] | int | datetime | Timestamp
 """Where a table begins in each partition."""
 
-EARLIEST = -(1 << 63)
-LATEST = (1 << 63) - 1
 _FORMS = ("bytes", "text", "base64")
 _T = TypeVar("_T")
 
@@ -59,12 +58,12 @@ class TableQuery:
         subjects: Iterable[str] | None,
         keys: Iterable[bytes] | None,
         headers: Mapping[str, bytes | None] | None,
-        key: str,
-        value: str,
-        schema: object,
-        columns: Iterable[str] | None,
-        flat: bool,
-        on_gap: OnGap | None,
+        key: str = "bytes",
+        value: str = "bytes",
+        schema: object = None,
+        columns: Iterable[str] | None = None,
+        flat: bool = False,
+        on_gap: OnGap | None = None,
     ) -> TableQuery:
         """Validate the arguments and build a query. Raises ValueError and TypeError."""
         if key not in _FORMS:
@@ -94,6 +93,10 @@ class TableQuery:
             flat=flat,
             on_gap=on_gap,
         )
+
+    @property
+    def period(self) -> Period:
+        return Period(self.since, self.until)
 
     def chosen(self, existing: Collection[int]) -> list[int]:
         """Return the partitions to read. Raises NotFoundError if one is not in `existing`."""

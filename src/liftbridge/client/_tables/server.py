@@ -29,6 +29,7 @@ from liftbridge.client._connections.compression import UNCOMPRESSED
 from liftbridge.client._connections.connection import GrpcClientCall
 from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._subscribe.coverage import find_uncovered
 from liftbridge.client._subscribe.subscription import (
     END_REASONS,
     REPORT_GAPS,
@@ -41,8 +42,8 @@ from liftbridge.client._subscribe.subscription import (
 from liftbridge.client._sync.loop import BackgroundEventLoop, BlockingContextAdapter
 from liftbridge.client._tables.compiled import PartitionScanCursor
 from liftbridge.client._tables.current_values import CurrentValuesSource
-from liftbridge.client._tables.query import EARLIEST, TableQuery
-from liftbridge.client._tables.table import BATCH_SECONDS, MessageChunk, Table, TableError
+from liftbridge.client._tables.query import TableQuery
+from liftbridge.client._tables.table import BATCH_SECONDS, MessageChunk, SourceItem, Table, TableError
 from liftbridge.client.errors import (
     DeadlineExceededError,
     InvalidArgumentError,
@@ -58,6 +59,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, StreamInfo
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.coverage import EARLIEST, UncoveredPeriod
 from liftbridge.protocol.grpc_messages import message_frame
 
 MAX_CONCURRENT_PARTITIONS = 32
@@ -126,6 +128,7 @@ class _ServerTableSource:
     created: int
     partition_count: int
     ranges: dict[int, range] = field(default_factory=dict)
+    uncovered: list[UncoveredPeriod] = field(default_factory=list)
 
     async def fix_range(self, number: int) -> None:
         """Find the first and the last offset of a partition."""
@@ -141,6 +144,9 @@ class _ServerTableSource:
             span = PartitionScanCursor(0, last, query.since, query.until, self.options.max_message_bytes)
             await _PartitionReader(self, self.router, number, span, None).run()
             first = span.first_taken
+            self.uncovered += await find_uncovered(
+                self.router, query.stream, number, query.period, self.options.timeout
+            )
         if 0 <= first <= last:
             self.ranges[number] = range(first, last + 1)
 
@@ -178,7 +184,8 @@ class _ServerTableSource:
             raise PartitionPausedError.of(Reason.PARTITION_PAUSED, text)
         return info
 
-    def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
+    def read(self, enough: Container[int] | None = None) -> Generator[SourceItem, None, None]:
+        yield from self.uncovered
         if not self.ranges:
             return
         loop = BackgroundEventLoop()

@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Generator, Sequence
 from contextlib import closing
 from functools import lru_cache
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeAlias
 
 from liftbridge.client._tables.columns import TableColumnSpec, columns_of, has_unknown_types
 from liftbridge.client._tables.compiled import ArrowBatchBuilder, FilterRules, close_streams, stream_capsule
@@ -31,6 +31,7 @@ from liftbridge.client._tables.misfits import ColumnTypeMismatch, misfits_of, py
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.values import Gap
+from liftbridge.protocol.coverage import UncoveredPeriod, describe_uncovered
 
 SAMPLE_ROWS = 1000
 BATCH_BYTES = 8 << 20
@@ -59,13 +60,17 @@ class MessageChunk(NamedTuple):
     done: float
 
 
+SourceItem: TypeAlias = MessageChunk | Gap | UncoveredPeriod
+"""Messages, offsets that were removed during the scan, or a period that the source has never had."""
+
+
 class TableRowSource(Protocol):
     """A provider of a table's messages. Several threads may read it, each from the beginning."""
 
     partition_count: int
     """How many partitions the stream has, including those that are not read."""
 
-    def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
+    def read(self, enough: Container[int] | None = None) -> Generator[SourceItem, None, None]:
         """Yield the messages in chunks, with an empty chunk every `BATCH_SECONDS` while waiting.
 
         `enough` is for sampling: partitions are then read one after another, and each may stop early once the
@@ -81,6 +86,8 @@ class Table:
 
     Attributes:
         missing: The number of offsets that queries found removed by retention or a purge.
+        uncovered: The parts of the period between `start` and `stop` for which a query found that messages
+            may be missing, as `UncoveredPeriod` values. They are also logged.
         error: The exception of the last failed query. The querying library sees only its text.
         on_progress: An optional callback that receives the fraction read, from 0 to 1, during a query.
         on_misfit: An optional callback that replaces the warnings about values that do not fit their column.
@@ -102,6 +109,7 @@ class Table:
         because a server that has such streams applies the filter itself.
         """
         self.missing = 0
+        self.uncovered: list[UncoveredPeriod] = []
         self.error: Exception | None = None
         self.on_progress: Callable[[float], None] | None = None
         self.on_misfit: Callable[[ColumnTypeMismatch], None] | None = None
@@ -199,7 +207,7 @@ class Table:
         with closing(self._source.read(enough)) as chunks:
             for chunk in chunks:
                 check()
-                if isinstance(chunk, Gap) or not chunk.frames or chunk.partition in enough:
+                if not isinstance(chunk, MessageChunk) or not chunk.frames or chunk.partition in enough:
                     continue
                 left = max(SAMPLE_ROWS - seen.total(), _PARTITION_SAMPLE_ROWS - seen[chunk.partition])
                 values = self._filtered(rows, chunk).values(chunk.frames, left)
@@ -221,7 +229,7 @@ class Table:
         with closing(self._source.read()) as chunks:
             for chunk in chunks:
                 check()
-                if isinstance(chunk, Gap):
+                if not isinstance(chunk, MessageChunk):
                     continue
                 if self.on_progress is not None:
                     self.on_progress(chunk.done)
@@ -261,6 +269,15 @@ class Table:
             )
         if self._query.on_gap is not None:
             self._query.on_gap(gap)
+
+    def _report_uncovered(self, periods: Sequence[UncoveredPeriod]) -> None:
+        """Record and log those of a scan's uncovered periods that no earlier scan has found."""
+        with self._lock:
+            known = set(self.uncovered)
+            new = [period for period in periods if period not in known]
+            self.uncovered += new
+        for text in describe_uncovered(new):
+            logger.warning("%s", text)
 
     def _misfits_in(self, rows: ArrowBatchBuilder) -> list[ColumnTypeMismatch]:
         return misfits_of(rows, self._columns, inferred=self._shape is not None)
@@ -309,6 +326,7 @@ class _TableScan:
         table = self._table
         rows = self.rows
         missing = 0
+        uncovered = list[UncoveredPeriod]()
         due = time.monotonic() + BATCH_SECONDS
         try:
             with closing(table._source.read()) as chunks:
@@ -318,6 +336,9 @@ class _TableScan:
                     if isinstance(chunk, Gap):
                         missing += chunk.count
                         table._report_gap(chunk, missing)
+                        continue
+                    if isinstance(chunk, UncoveredPeriod):
+                        uncovered.append(chunk)
                         continue
                     rest = memoryview(chunk.frames)
                     while rest or time.monotonic() >= due:
@@ -329,6 +350,7 @@ class _TableScan:
                     if table.on_progress is not None:
                         table.on_progress(chunk.done)
         finally:
+            table._report_uncovered(uncovered)
             table._count_misfits(rows)
         table._report_misfits(rows)
         if len(rows):

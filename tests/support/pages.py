@@ -25,7 +25,7 @@ _EXCUSE = re.compile(r"<!-- not run: (.+) -->")
 _UP = re.compile(rb"serving clients on|liftbridge is up")
 # What runs until Ctrl-C, unless one of these flags gives it an end.
 _ENDLESS = ("subscribe", "sub", "events", "top")
-_ENDS = {"--count", "-n", "--to", "--until-end", "--reverse"}
+_ENDS = {"--count", "-n", "--to", "--until-end", "--reverse", "--source"}
 
 
 class Block(NamedTuple):
