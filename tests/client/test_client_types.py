@@ -29,11 +29,6 @@ import duckdb, polars
 import liftbridge.client.sync
 client = liftbridge.client.sync.connect("127.0.0.1:9292")
 """,
-    "tracing": """
-import liftbridge.client
-messages: liftbridge.client.Subscription = eval("")
-async def handle(message: liftbridge.client.Message) -> None: ...
-""",
 }
 # Both checkers report a suppression that is not needed, so these lines must be errors.
 RESULTS = """

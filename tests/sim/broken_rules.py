@@ -3,7 +3,7 @@
 `break_rule` replaces one function, or the messages and times that it gets, in the running process. So a rule
 stays broken in the same way when the code of the product is written differently.
 
-docs/internals/replication.md lists the failures of the original server (W-R..) that some of these bring back.
+Some of these bring back failures of the original server (W-R..), which test_replication_scenarios.py lists.
 """
 
 from __future__ import annotations

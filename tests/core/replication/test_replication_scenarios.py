@@ -1,8 +1,28 @@
 """Failures of the original server's replication, played event by event.
 
-A name such as `test_r01_...` gives the id of the failure in docs/internals/replication.md, here W-R01. Two of
-them need real servers and are tested in tests/system/clustering: W-R14 in test_cluster.py, W-R16 in
-test_deposed_leader.py.
+A name such as `test_r01_...` gives the id of the failure, here W-R01. Two of them need real servers and are
+tested in tests/system/clustering: W-R14 in test_cluster.py, W-R16 in test_deposed_leader.py. W-R18 and W-R19
+are in tests/sim/broken_rules.py.
+
+    W-R01  after two failovers, a returning leader keeps a message that the others lack
+    W-R02  a follower that asks before the new leader listens truncates to its old high watermark and
+           loses committed messages
+    W-R03  a leader that lost power continues in its old epoch and reuses offsets that followers have
+    W-R04  a replica that lost messages stays in sync, leads, and makes the others truncate
+    W-R05  a server that leads again commits using stale follower positions
+    W-R06  the high watermark of a follower is beyond its log, and its readers fail
+    W-R07  a follower appends data that is damaged, follows a gap or has the wrong epoch
+    W-R08  a follower with more than its leader counts as caught up
+    W-R09  a replica enters the ISR without the newest committed messages
+    W-R10  under steady load a healthy follower leaves the ISR, because it never has the newest message
+    W-R11  an ISR change of a deposed leader removes the new leader
+    W-R12  reports about a leader outlive it, and a single one deposes the next
+    W-R13  a dead server becomes leader, and the dead previous leader blocks commits for half a minute
+    W-R14  a message just below the limit grows when stored, and blocks replication
+    W-R15  one lost response costs a follower ten seconds
+    W-R16  a deposed leader appends waiting messages after it truncated its log
+    W-R18  with fewer in-sync replicas than `minIsr` a leader still commits
+    W-R19  a leader that is cut off acks `LEADER` indefinitely
 
 `World` checks its invariants at every step. So a scenario has only the events and the expected result.
 """

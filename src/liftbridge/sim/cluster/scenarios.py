@@ -2,8 +2,8 @@
 
 Random injection almost never produces three specific faults in a row. This module therefore replays known
 failures of the original Go server and of other systems. Labels such as W-R01 refer to the list of failures in
-docs/internals/replication.md. The details are random: which broker, for how long, and how much is published
-meanwhile.
+tests/core/replication/test_replication_scenarios.py. The details are random: which broker, for how long, and
+how much is published meanwhile.
 
 A scenario is a generator that acts through a `ScenarioContext` and yields what it waits for: a number of
 milliseconds, a condition, or the name of a replica event. If the wait times out, the scenario is abandoned,
