@@ -110,10 +110,13 @@ def test_reason_decides_the_class_and_the_code_only_for_an_unknown_one(reason, c
     assert classify(reason, code) is expected
 
 
-@pytest.mark.parametrize("example", ["go/liftbridge/consumers.go", "typescript/consumers.ts"])
+@pytest.mark.parametrize(
+    "example",
+    ["go/liftbridge/consumers.go", "typescript/consumers.ts", "java/src/main/java/liftbridge/Retry.java"],
+)
 def test_examples_retry_what_the_table_calls_temporary(example):
     source = (Path(__file__).parents[2] / "examples" / example).read_text()
-    listed = re.search(r"temporary = \[(.*?)[}\]];?\n", source, re.IGNORECASE | re.DOTALL)[1]
+    listed = re.search(r"temporary = (.*?)[}\])];?\n", source, re.IGNORECASE | re.DOTALL)[1]
     of_python_client = list(Reason)[list(Reason).index(Reason.CONNECT_FAILED) :]
     temporary = {each for each in Reason if is_temporary(each, each.code) and each not in of_python_client}
     assert set(re.findall(r'"(\w+)"', listed)) == {*temporary, Reason.ABORTED}

@@ -34,6 +34,7 @@ EXAMPLES = {
         ],
     ),
     "typescript": ("npm", [["ci", "--no-audit"], ["run", "build"], ["prune", "--omit=dev", "--no-audit"]]),
+    "java": ("mvn", [["--batch-mode", "--quiet", "compile"]]),
 }
 _PIP = ("-m", "pip", "--quiet", "--disable-pip-version-check")
 
@@ -89,11 +90,13 @@ def nats_go():
 def example(language):
     """Return the directory in which an example is built."""
     tool, steps = program(EXAMPLES[language][0]), EXAMPLES[language][1]
+    if language == "java":
+        program("javac")  # Maven is also packaged without a compiler
     sources = Path("examples", language)
     if not (ROOT / sources).is_dir():
         pytest.skip("examples/ is not here")
     files = [each.relative_to(ROOT) for each in sorted((ROOT / sources).iterdir()) if each.is_file()]
-    packages = sorted((ROOT / sources).glob("*/*.go"))
+    packages = sorted((ROOT / sources).glob("*/*.go")) + sorted((ROOT / sources).glob("src/**/*.java"))
     files += [each.relative_to(ROOT) for each in packages if not each.name.endswith(".pb.go")]
     files += [Path("proto", "api.proto"), Path("proto", "queue.proto")]
 
@@ -111,6 +114,12 @@ def example(language):
 def build_with_go_example(source, target):
     """Build a program that imports the package of the Go example."""
     _run(program("go"), "build", "-o", target, source, directory=example("go"))
+
+
+def java_command(main):
+    """Return the command line that runs a class of the Java example, or a source file that imports it."""
+    built = example("java") / "target"
+    return [program("java"), "-cp", f"{built}/classes:{built}/dependency/*", main]
 
 
 def _digest(*inputs):

@@ -25,6 +25,9 @@ FROM = {
     "go": "apt install golang",
     "node": "apt install nodejs",
     "npm": "apt install npm",
+    "java": "apt install default-jdk-headless",
+    "javac": "apt install default-jdk-headless",
+    "mvn": "apt install maven",
     "grpcurl": "conda install -c conda-forge grpcurl",
     "ip": "apt install iproute2",
 }

@@ -21,20 +21,9 @@ from liftbridge.proto import api_pb2
 
 PARTITIONS = 3
 SLOW_MEMBER = Path(__file__).with_name("slow_member")
+FAILING_MEMBER = Path(__file__).with_name("failing_member")
 BACKLOG = 800  # in each partition, which is more than a slow member handles within the default timeoutMs
 ORDERS = [(f"customer-{number % 7}", "eu" if number % 2 else "us", f"item-{number}") for number in range(60)]
-FAILING_MEMBER = """
-const [address, first] = process.argv.slice(1);
-const { APIClient } = require("./dist/stubs/api");
-const client = new APIClient(address, require("@grpc/grpc-js").credentials.createInsecure());
-function handle({ records }) {
-  if (records.some(({ value }) => `${value}` === "bad")) throw new Error("refused");
-  for (const { value } of records) console.log(`${value}`);
-}
-const start = first && (() => BigInt(first));
-const member = { group: "failing", streams: ["failing"], handle, start };
-require("./dist/consumers").consume(client, member).catch((error) => console.log(error.message));
-"""
 
 
 class Example:
@@ -59,15 +48,11 @@ class Example:
         assert self._process.poll() is None, text
         return [line.split()[1] for line in text.split("\n")[:-1] if line.startswith(f"{verb} ")]
 
-    def wait_for(self, orders):
-        items = {item for _, _, item in orders}
-        until(
-            lambda: set(self.items("published"))
-            == set(self.items("billed"))
-            == set(self.items("shipped"))
-            == items
-        )
-        until(lambda: set(self.items("read")) == {item for _, region, item in orders if region == "eu"})
+    def wait_for(self, orders, verbs):
+        """Wait until it has printed each verb for these orders and no others. It reads only those of "eu"."""
+        for verb in verbs:
+            items = {item for _, region, item in orders if verb != "read" or region == "eu"}
+            until(lambda verb=verb, items=items: set(self.items(verb)) == items)
 
 
 @contextlib.contextmanager
@@ -103,12 +88,21 @@ def all_in_sync(servers):
     return all(len(partition.isr) == 3 for stream in streams for partition in stream.partitions.values())
 
 
-@pytest.fixture(name="command", scope="module", params=client_builds.EXAMPLES)
-def _command(request):
-    directory = client_builds.example(request.param)
-    return (
-        [directory / "orders"] if request.param == "go" else [program("node"), directory / "dist/orders.js"]
-    )
+def example_command(language, name):
+    """The command line of the program "orders" or "bulk"."""
+    if language == "java":
+        return client_builds.java_command(name.capitalize())
+    directory = client_builds.example(language)
+    if language == "go":
+        return [directory / {"orders": "orders", "bulk": "bulk/bulk"}[name]]
+    return [program("node"), directory / f"dist/{name}.js"]
+
+
+def member_command(language, sources):
+    """The command line of a member in TypeScript or Java that is written for these tests."""
+    if language == "java":
+        return client_builds.java_command(sources / "Main.java")
+    return [program("node"), sources / "main.js", client_builds.example(language)]
 
 
 @pytest.fixture(name="servers")
@@ -122,9 +116,10 @@ def _servers(cluster):
 
 
 @pytest.mark.timeout(client_builds.BUILD_SECONDS)
-def test_members_share_the_orders_and_hand_them_over_without_repeats(command, cluster, servers, tmp_path):
-    stream = command[-1].name.replace(".", "-") + "-shared"
-    command, group = [*command, cluster[1], stream], f"{stream}-billing"
+@pytest.mark.parametrize("language", client_builds.EXAMPLES)
+def test_members_share_the_orders_and_hand_them_over_without_repeats(language, cluster, servers, tmp_path):
+    stream = f"shared-{language}"
+    command, group = [*example_command(language, "orders"), cluster[1], stream], f"{stream}-billing"
 
     def assigned():
         """The numbers of partitions of the members."""
@@ -156,44 +151,60 @@ def test_members_share_the_orders_and_hand_them_over_without_repeats(command, cl
 
 
 @pytest.mark.timeout(client_builds.BUILD_SECONDS)
-def test_typescript_member_starts_at_its_own_offset_and_leaves_when_its_handler_fails(cluster, servers):
+@pytest.mark.parametrize("language", ["typescript", "java"])
+def test_member_starts_at_its_own_offset_and_leaves_when_its_handler_fails(language, cluster, servers):
     def run(*start):
-        command = [program("node"), "-e", FAILING_MEMBER, cluster[1], *start]
-        return subprocess.check_output(command, cwd=directory, text=True, timeout=TIMEOUT).split()
+        return subprocess.check_output([*command, *start], text=True, timeout=TIMEOUT).split()
 
-    directory = client_builds.example("typescript")
+    stream = f"failing-{language}"
+    command = [*member_command(language, FAILING_MEMBER), cluster[1], stream]
     with sync.connect(cluster[1]) as client:
-        client.create_stream("failing")
+        client.create_stream(stream, replication_factor=3)
         for value in (b"zero", b"one", b"two", b"bad", b"four"):
-            client.publish("failing", value)
+            client.publish(stream, value)
         first = run("1")
-        assert not client.cluster.groups().groups["failing"].members
+        assert not client.cluster.groups().groups[stream].members
         second = run()
     # A call begins with one record. In the first call, "two" may share a response with "bad".
     assert first.pop() == second.pop() == "refused"
     assert first + second == ["one", "two"]
 
 
-@pytest.mark.timeout(client_builds.BUILD_SECONDS)
-def test_example_loses_nothing_when_a_leader_is_killed(command, cluster, servers, tmp_path):
-    address, stream = cluster[1], command[-1].name.replace(".", "-")
-    with started([*command, address, stream], tmp_path / "first") as example:
-        example.order(ORDERS[:20])
-        example.wait_for(ORDERS[:20])
-        until(lambda: all_in_sync(servers))
-        leader = servers.leader_of(stream)
-        example.order(ORDERS[20:40])
-        leader.kill()
-        example.order(ORDERS[40:-2])
-        example.wait_for(ORDERS[:-2])
+def orders_in(partition):
+    return [each for each in ORDERS[:-2] if zlib.crc32(each[0].encode()) % PARTITIONS == partition]
 
+
+def order_through_a_failover(example, verbs, servers, stream):
+    """Order all but the last two items while a leader is killed, and check that each is stored once."""
+    example.order(ORDERS[:20])
+    example.wait_for(ORDERS[:20], verbs)
+    until(lambda: all_in_sync(servers))
+    leader = servers.leader_of(stream)
+    example.order(ORDERS[20:40])
+    leader.kill()
+    example.order(ORDERS[40:-2])
+    example.wait_for(ORDERS[:-2], verbs)
+    for partition in range(PARTITIONS):
+        stored = [each.value.decode() for each in read_all(servers.any_api(), stream, partition)]
+        assert stored == [item for _, _, item in orders_in(partition)]
+
+
+@pytest.mark.timeout(client_builds.BUILD_SECONDS)
+def test_java_example_loses_nothing_when_a_leader_is_killed(cluster, servers, tmp_path):
+    """It has only the producer and the member."""
+    with started([*example_command("java", "orders"), cluster[1], "java"], tmp_path / "output") as example:
+        order_through_a_failover(example, ("published", "billed"), servers, "java")
+
+
+@pytest.mark.timeout(client_builds.BUILD_SECONDS)
+@pytest.mark.parametrize("language", ["go", "typescript"])
+def test_example_loses_nothing_when_a_leader_is_killed(language, cluster, servers, tmp_path):
+    command, address, stream = example_command(language, "orders"), cluster[1], f"orders-{language}"
+    with started([*command, address, stream], tmp_path / "first") as example:
+        order_through_a_failover(example, ("published", "billed", "shipped", "read"), servers, stream)
         api = servers.any_api()
         for partition in range(PARTITIONS):
-            mine = [each for each in ORDERS[:-2] if zlib.crc32(each[0].encode()) % PARTITIONS == partition]
-            assert [each.value.decode() for each in read_all(api, stream, partition)] == [
-                each[2] for each in mine
-            ]
-            last = max(offset for offset, (_, region, _) in enumerate(mine) if region == "eu")
+            last = max(offset for offset, (_, region, _) in enumerate(orders_in(partition)) if region == "eu")
             request = api_pb2.FetchCursorRequest(stream=stream, partition=partition, cursorId="eu")
             until(lambda request=request, last=last: api.FetchCursor(request, timeout=TIMEOUT).offset == last)
 
@@ -229,7 +240,7 @@ def handlings(*members):
 def _slow_commands(tmp_path_factory):
     built = tmp_path_factory.mktemp("slow") / "member"
     client_builds.build_with_go_example(SLOW_MEMBER / "main.go", built)
-    return [built], [program("node"), SLOW_MEMBER / "main.js", client_builds.example("typescript")]
+    return [built], member_command("typescript", SLOW_MEMBER), member_command("java", SLOW_MEMBER)
 
 
 @pytest.mark.timeout(client_builds.BUILD_SECONDS)
@@ -267,9 +278,7 @@ def test_slow_members_clear_a_backlog_through_a_rolling_restart(slow_commands, c
 
 
 def bulk_command(language, address, stream):
-    directory = client_builds.example(language)
-    command = [directory / "bulk/bulk"] if language == "go" else [program("node"), directory / "dist/bulk.js"]
-    return [*command, address, stream]
+    return [*example_command(language, "bulk"), address, stream]
 
 
 def stored_lines(api, stream, partition):
