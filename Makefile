@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h'
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-all test-long mutants torture sim virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-repeat planted-bugs chaos chaos-mirrors chaos-nats busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-all test-long mutants torture sim virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-repeat planted-bugs chaos chaos-mirrors chaos-nats busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -50,8 +50,7 @@ help:
 	@echo "make fuzz    fuzz every parser of untrusted input for FUZZ_SECONDS=60 each"
 	@echo "make proto   generate src/liftbridge/proto from proto/*.proto"
 	@echo "make bench   measure this machine (benchmarks/README.md)"
-	@echo "make bench-check  compare the server's cost per message with benchmarks/baseline.json or AGAINST=COMMIT"
-	@echo "make bench-baseline  update benchmarks/baseline.json"
+	@echo "make bench-check  compare the server's rate and CPU time with the last release or AGAINST=COMMIT; needs Go"
 	@echo "make wheel   build sdist and wheel into dist, and test the wheel in a clean environment"
 	@echo "make test-deploy  test deploy/: the package under systemd, the image, the chart (docs/operations/deployment.md)"
 	@echo "docs/internals/testing.md explains the long-running tests."
@@ -210,19 +209,10 @@ proto: $(VENV)/.check
 bench: build
 	$(BIN)/python benchmarks/run.py
 
-# Not part of the tests, because it takes minutes and its baseline is valid for only one machine (benchmarks/README.md).
-bench-check: build
-ifdef AGAINST
-	rm -rf build/against && mkdir -p build/against && git archive "$(AGAINST)" | tar -x -C build/against
-	$(MAKE) -C build/against build
-	$(BIN)/python benchmarks/check.py --against build/against/$(BIN)/python
-else
-	$(BIN)/python benchmarks/check.py
-endif
+# Not part of the tests, because it takes minutes and needs the machine for itself (benchmarks/README.md).
+bench-check: build $(VENV)/.test
+	$(BIN)/python benchmarks/check.py $(if $(AGAINST),--against '$(AGAINST)')
 	$(BIN)/python benchmarks/steps.py --share 0.1 --partitions 300 --most 10 --only "PublishAsync, never" --only "replay, always"
-
-bench-baseline: build
-	$(BIN)/python benchmarks/check.py --write
 
 wheel: $(VENV)/.check
 	$(BIN)/python .ci/wheel.py

@@ -1,408 +1,320 @@
-"""What a message costs the server, against a baseline: `make bench-check`; `make bench-baseline` writes it.
+"""Compares the server of this checkout with the last release, by rate and CPU time: `make bench-check`.
 
-`make bench-check AGAINST=COMMIT` builds that commit and runs it in turns with this one. It needs no baseline.
-Each run is compared with the one beside it, and the median of these ratios counts, because the speed of the
-machine may change meanwhile. The best runs can differ by a fifth then.
+    python benchmarks/check.py [--against COMMIT] [--only "ingest, never"] [--share 0.1]
 
-A few fixed workloads are run several times, in turns, and each is compared with benchmarks/baseline.json by
-the server's CPU time for a message. What makes that hold on a machine that others use as well:
+The speed of a shared machine can change by a factor of two within minutes, so no figure is stored. Both
+versions run side by side and get this checkout's load in turns, and only the ratios of neighbouring turns
+count. Each round has new servers, because their speed differs too. A workload that looks worse gets more
+rounds before it fails.
 
-- CPU time and not the clock on the wall: waiting for others is not counted.
-- The best of many runs on both sides: what disturbs a run adds to its CPU time, by cold caches and a busy
-  other half of the core, and the best one had the least of it. A workload that looks too dear is run again,
-  up to `MOST_ROUNDS`, before it is called so.
-- One processor for the server, its NATS server and the load: they alternate instead of waking each other
-  across processors, so that how much meets in a read does not depend on who else runs where.
-- Large windows: how many messages a read brings decides what each costs, and these fill every read.
-- Data in memory, where there is /dev/shm: the file system of the disk is not the server.
-- A baseline for each kind of machine: the file has one for each CPU, number of CPUs and Python on which it
-  was written, and what is written replaces that of its own kind.
-- A reference (`reference.py`) measured between the runs. On a machine of the baseline's kind it can only
-  excuse, by a machine that was slow all the time. On one that has no baseline the latest of another kind is
-  multiplied by what the reference takes here over what it took there; that is an estimate, and the output
-  says so.
+- A single server shares one processor with NATS and the load, and keeps its data in memory if there is
+  /dev/shm. How many messages a read brings, and thus what each costs, then does not depend on other programs.
+- Three servers use all processors and the disk, so that their rate also shows waits for syncs and replicas.
+- The CPU time is that of the Liftbridge servers. Work that they cause in NATS or clients shows in the rate.
 
-Exit status: 0 nothing is dearer, 1 something is by more than the tolerance, 2 it could not be measured.
+Exit status: 0 if nothing is worse, 1 if something is, 2 if a workload could not be measured. None is skipped.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
+import itertools
 import os
-import statistics
+import shutil
+import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from statistics import median
 
 import deployments
-import reference
 from command import bench
-from deployments import Settings, make_secrets
-from real_clients import PYTHON_LOAD, THREE_DEFAULT, Load, prepared
+from deployments import Deployment, Settings
+from real_clients import HERE, ONE, ONE_DEFAULT, PYTHON_LOAD, THREE_DEFAULT, Load, build_go_load, connected
 from tables import machine_line, table
+from throughput import PRODUCER_WINDOW, PRODUCERS
 
 from liftbridge.bench import machine
+from liftbridge.bench.common import positive
+from liftbridge.bench.errors import BenchError
 
-BASELINE = Path(__file__).with_name("baseline.json")
-FORMAT = 2
-TOLERANCE_PERCENT = 10.0
-# Each round has servers of its own: what they find in memory and where differs, and so does their speed.
-ROUNDS = 6
-MOST_ROUNDS = 18
-REPEAT = 2
-SAME = ("cpu", "python")
-FIGURE = "server_cpu_us_per_message"
+sys.path.append(str(HERE.parent / "tests" / "support"))
+import released
+
+MAX_CPU_RATIO = 1.10
+MIN_RATE_RATIO = 0.80
+# The share of turns that must be worse than their neighbours. Noise alone makes half of them worse.
+AGREEMENT = 0.75
+ROUNDS, MAX_ROUNDS = 3, 9  # each with two turns of each version
 MEMORY = Path("/dev/shm")
 
 
 @dataclass(frozen=True)
+class Turn:
+    rate: float
+    cpu_us: float  # per message
+
+
+Pair = tuple[Turn, Turn]  # neighbouring turns of the other version and of this checkout
+Run = Callable[[], Turn]
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The median ratios of this checkout to the other version, and the figures that fail the check."""
+
+    rate_ratio: float
+    cpu_ratio: float
+    failures: tuple[str, ...]
+
+    @property
+    def looks_worse(self) -> bool:
+        return self.rate_ratio < MIN_RATE_RATIO or self.cpu_ratio > MAX_CPU_RATIO
+
+
+def judge(pairs: Sequence[Pair]) -> Verdict:
+    """A figure fails if its median ratio is beyond the limit, and most pairs agree that it is worse."""
+    rates = [ours.rate / other.rate for other, ours in pairs]
+    costs = [ours.cpu_us / other.cpu_us for other, ours in pairs]
+    failures = []
+    if median(rates) < MIN_RATE_RATIO and sum(ratio < 1 for ratio in rates) >= AGREEMENT * len(pairs):
+        failures.append("lower rate")
+    if median(costs) > MAX_CPU_RATIO and sum(ratio > 1 for ratio in costs) >= AGREEMENT * len(pairs):
+        failures.append("more CPU time")
+    return Verdict(median(rates), median(costs), tuple(failures))
+
+
+@dataclass(frozen=True)
 class Workload:
-    """What is run, and with how many messages: so many that a run takes some tenths of a second of CPU."""
+    """A load whose turn takes about half a second.
 
-    name: str
-    messages: int
-    arguments: tuple[str, ...]
-
-    def costs(self, directory: Path, repeat: int, python: str) -> list[float]:
-        """Run it on the server of an interpreter. Returns the CPU time per message of each run, in us."""
-        return self._figures(FIGURE, ["--data-dir", str(directory)], repeat, python)
-
-    def _figures(self, figure: str, flags: Sequence[str], repeat: int, python: str) -> list[float]:
-        arguments = [*self.arguments, "--messages", str(self.messages), "--repeat", str(repeat)]
-        report, failed = bench([*arguments, *flags], python)
-        if report is None or failed:
-            _give_up(f"{self.name} could not be measured; what went wrong is printed above")
-        (result,) = report["results"]
-        runs = [run[figure] for run in result["runs"]]
-        if None in runs:
-            _give_up("this system does not tell the CPU time of another process")
-        return runs
-
-
-class ClientWorkload(Workload):
-    """Sixteen Python clients that wait for each ack. The arguments are `open` or `secured`, and the number of
-    streams. The cost includes that of the NATS server."""
-
-    def costs(self, directory: Path, repeat: int, python: str) -> list[float]:
-        security, streams = self.arguments
-        if not (directory / "token").exists():
-            make_secrets(directory)
-        load = Load("wait", max(16, self.messages), clients=16, streams=int(streams))
-        settings = Settings(secured=security == "secured")
-        with prepared("liftbridge", PYTHON_LOAD, load, settings, directory, python) as run:
-            return [run().cpu_us]
-
-
-class ClusterWorkload(Workload):
-    """A workload on three servers that sync. The cost is that of all servers, including the NATS server.
-
-    The load is always this version's, because earlier ones lack its flags.
+    `connect` gets the servers, the number of messages, and the directory with secrets and built programs.
     """
 
-    def costs(self, directory: Path, repeat: int, python: str) -> list[float]:
-        with (
-            tempfile.TemporaryDirectory(dir=directory) as home,
-            deployments.liftbridge(THREE_DEFAULT, Path(home), directory, python) as cluster,
-        ):
-            flags = ["--nats-pid", str(cluster.nats[0].pid)]
-            for server in cluster.servers:
-                flags += ["--server", server.address, "--server-pid", str(server.pid)]
-            return self._figures("all_cpu_us_per_message", flags, repeat, sys.executable)
+    name: str
+    settings: Settings
+    messages: int
+    connect: Callable[[Deployment, int, Path], AbstractContextManager[Run]]
 
 
-EVENTS = ("--partitions", "12", "--keys", "100000", "--header", "region=eu-west", "--ack-policy", "all")
-THREE_REPLICAS = ("mixed", "--replicas", "3", "--publishers", "4", "--subscribers", "1", "--window", "5000")
-PIPELINED = ("--window", "16384", "--size", "256")
+@contextmanager
+def _bench(arguments: str, servers: Deployment, messages: int, tools: Path) -> Iterator[Run]:
+    """A command of `liftbridge-bench`, for a single server."""
+    flags = ["--messages", str(messages), "--repeat", "1", "--nats", servers.nats[0].address]
+    flags += ["--server", servers.address, "--server-pid", str(servers.servers[0].pid)]
+
+    def run() -> Turn:
+        report, failed = bench([*arguments.split(), *flags])
+        if report is None or failed:
+            raise BenchError("liftbridge-bench has failed; its error is printed above")
+        (figures,) = report["results"][0]["runs"]
+        return Turn(figures["messages_per_second"], figures["server_cpu_us_per_message"])
+
+    yield run
+
+
+@contextmanager
+def _program(
+    servers: Deployment, command: Sequence[str], load: Load, flags: dict[str, object]
+) -> Iterator[Run]:
+    with connected(servers, command, load, flags | {"replicas": len(servers.servers)}) as measure:
+
+        def run() -> Turn:
+            result = measure()
+            return Turn(result.rate, result.cpu_us - result.nats_cpu_us)
+
+        yield run
+
+
+def _python_clients(
+    servers: Deployment, messages: int, tools: Path, *, streams: int = 1, secured: bool = False
+) -> AbstractContextManager[Run]:
+    """Sixteen clients that wait for each ack."""
+    load = Load("wait", max(16, messages), clients=16, streams=streams)
+    flags: dict[str, object] = {"secrets": tools} if secured else {}
+    return _program(servers, PYTHON_LOAD, load, flags | {"system": "liftbridge"})
+
+
+def _events(
+    servers: Deployment, messages: int, tools: Path, *, partitions: int, groups: int = 0
+) -> AbstractContextManager[Run]:
+    """The keyed pipeline of `throughput.py`, with a reader of all partitions or a member of each group."""
+    flags = {"system": "batches", "prefix": f"events-{partitions}-{groups}-", "window": PRODUCER_WINDOW}
+    flags |= {"partitions": partitions, "groups": groups}
+    load = Load("events", messages, clients=PRODUCERS)
+    return _program(servers, [str(tools / "go_load"), "--delete"], load, flags)
+
+
+PIPELINED = "publish --window 16384 --size 256"
+# Neighbours with the same settings share their servers. The Python clients leave their streams behind.
 WORKLOADS = (
-    Workload("ingest, never", 1_000_000, ("ingest", "--sync", "never", "--no-ceiling")),
-    Workload("publish over NATS, never", 500_000, ("publish", "--sync", "never", *PIPELINED)),
-    Workload("publish over NATS, always", 500_000, ("publish", "--sync", "always", *PIPELINED)),
-    Workload("PublishAsync, never", 250_000, ("publish", "--via", "grpc", "--sync", "never", *PIPELINED)),
-    Workload("Publish, never", 4_000, ("publish", "--via", "grpc", "--sync", "never", "--window", "1")),
-    Workload("subscribe, replay", 1_500_000, ("subscribe",)),
-    ClusterWorkload("events, 3 replicas, 12 partitions", 60_000, (*THREE_REPLICAS, *EVENTS)),
-    ClientWorkload("Python client, TLS, tokens and quotas", 6_400, ("secured", "1")),
-    ClientWorkload("Python client, 200 streams", 6_400, ("open", "200")),
+    Workload("ingest, never", ONE, 500_000, partial(_bench, "ingest --no-ceiling")),
+    Workload("publish over NATS, never", ONE, 200_000, partial(_bench, PIPELINED)),
+    Workload("PublishBatches, never", ONE, 300_000, partial(_bench, f"{PIPELINED} --via batches")),
+    Workload("PublishAsync, never", ONE, 150_000, partial(_bench, f"{PIPELINED} --via grpc")),
+    Workload("Publish, never", ONE, 3_000, partial(_bench, "publish --via grpc --window 1")),
+    Workload("subscribe, replay", ONE, 1_000_000, partial(_bench, "subscribe")),
+    Workload("Python client, 200 streams", ONE, 2_400, partial(_python_clients, streams=200)),
+    Workload("publish over NATS, always", ONE_DEFAULT, 200_000, partial(_bench, PIPELINED)),
+    Workload(
+        "Python client, TLS, tokens and quotas",
+        replace(ONE, secured=True),
+        2_400,
+        partial(_python_clients, secured=True),
+    ),
+    Workload("events, 3 replicas, 12 partitions", THREE_DEFAULT, 60_000, partial(_events, partitions=12)),
+    Workload(
+        "events, 3 replicas, 100 partitions, 1 group",
+        THREE_DEFAULT,
+        40_000,
+        partial(_events, partitions=100, groups=1),
+    ),
 )
 
 
-class Measurement:
-    """Server CPU us for a message, of all runs of each workload so far, and the reference between them.
-
-    From here on this process, and what it starts, has one processor.
-    """
-
-    def __init__(self, directory: Path, repeat: int, python: str = sys.executable) -> None:
-        self.facts = machine.describe()
-        if hasattr(os, "sched_setaffinity"):
-            os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
-        self.runs: dict[str, list[float]] = {}
-        self.reference = reference.measure(directory)
-        self._directory = directory
-        self._repeat = repeat
-        self._python = python
-
-    def once(self, workload: Workload) -> None:
-        """Run a workload, with a server of its own. Raises SystemExit if that fails."""
-        runs = workload.costs(self._directory, self._repeat, self._python)
-        self.runs.setdefault(workload.name, []).extend(runs)
-        now = reference.measure(self._directory)
-        self.reference = {part: min(ms, now[part]) for part, ms in self.reference.items()}
-
-
-def scale(
-    baseline: Mapping[str, Any], facts: Mapping[str, str], now: Mapping[str, float]
-) -> tuple[float, str]:
-    """Return what a baseline is to be multiplied by here, and why.
-
-    Args:
-        baseline: as it was written.
-        facts: this machine.
-        now: the reference here, the best of all.
-    """
-    ratio = sum(now.values()) / sum(baseline["reference_ms"].values())
-    other = _other_kind(baseline, facts)
-    if other:
-        there = ", ".join(baseline["machine"][name] for name in other)
-        return ratio, (
-            f"The baseline is of another machine ({there}): multiplied by {ratio:.2f}, what the reference "
-            "work takes here over what it took there. That is an estimate; `make bench-baseline` at the "
-            "commit to compare with writes a baseline of this machine."
-        )
-    if ratio > 1.0:
-        return (
-            ratio,
-            f"The reference work took {ratio:.2f} times what it did for the baseline, which excuses as much.",
-        )
-    return (
-        1.0,
-        f"The reference work took {ratio:.2f} times what it did for the baseline; nothing is multiplied.",
-    )
-
-
-def dearer(runs: Sequence[float], before: float) -> float:
-    """Return by how many percent the best run is above what it is compared with, negative below."""
-    return (min(runs) / before - 1.0) * 100.0
-
-
-def dearer_in_turns(runs: Sequence[float], others: Sequence[float]) -> float:
-    """Return by how many percent the runs are above those beside them, by the median of the ratios."""
-    return (statistics.median(run / other for run, other in zip(runs, others, strict=True)) - 1.0) * 100.0
-
-
-def compare(options: argparse.Namespace, chosen: Sequence[Workload], measurement: Measurement) -> int:
-    """Compare with the baseline; returns the exit status."""
-    baseline = load(options.baseline, chosen, measurement.facts)
-    for workload in chosen:
-        if workload.name not in baseline["workloads"]:
-            print(
-                f"bench-check: skipping {workload.name!r}, which has no baseline: make bench-baseline",
-                file=sys.stderr,
-            )
-    chosen = [workload for workload in chosen if workload.name in baseline["workloads"]]
-
-    def before(workload: Workload) -> float:
-        factor, _ = scale(baseline, measurement.facts, measurement.reference)
-        return float(baseline["workloads"][workload.name]["best_us"]) * factor
-
-    def percent(workload: Workload) -> float:
-        return dearer(measurement.runs[workload.name], before(workload))
-
-    run_rounds(options, chosen, [measurement], percent)
-    _, why = scale(baseline, measurement.facts, measurement.reference)
-    return report(options, chosen, measurement, before, percent, why)
-
-
-def compare_in_turns(
-    options: argparse.Namespace, chosen: Sequence[Workload], measurement: Measurement, other: Measurement
-) -> int:
-    """Compare with another installation, which runs in turns with this one; returns the exit status."""
-
-    def before(workload: Workload) -> float:
-        return min(other.runs[workload.name])
-
-    def percent(workload: Workload) -> float:
-        return dearer_in_turns(measurement.runs[workload.name], other.runs[workload.name])
-
-    run_rounds(options, chosen, [other, measurement], percent)
-    how = f"The baseline ran in turns with it: {options.against}. Percent: the median of each run against it."
-    return report(options, chosen, measurement, before, percent, how)
-
-
-def run_rounds(
-    options: argparse.Namespace,
-    chosen: Sequence[Workload],
-    measurements: Sequence[Measurement],
-    percent: Callable[[Workload], float],
-) -> None:
-    """Run every workload in turns, and what looks too dear more often.
-
-    Args:
-        options: how many rounds, and how much is too dear.
-        chosen: the workloads.
-        measurements: what runs in turns. The order changes from round to round.
-        percent: by how much a workload is dearer.
-    """
-    suspects = list(chosen)
-    for number in range(options.most_rounds):
-        if number >= options.rounds:
-            suspects = [each for each in chosen if percent(each) > options.tolerance]
-        for workload in suspects:
-            for measurement in measurements if number % 2 else reversed(measurements):
-                measurement.once(workload)
-
-
-def report(
-    options: argparse.Namespace,
-    chosen: Sequence[Workload],
-    measurement: Measurement,
-    before: Callable[[Workload], float],
-    percent: Callable[[Workload], float],
-    how: str,
-) -> int:
-    """Print the table; returns the exit status."""
-    print(machine_line(measurement.facts) + "\n" + how + "\n")
-    rows, bad = [], []
-    for workload in chosen:
-        runs = measurement.runs[workload.name]
-        more = percent(workload)
-        if more > options.tolerance:
-            bad.append(workload.name)
-        rows.append(
-            [
-                workload.name,
-                f"{before(workload):,.3f}",
-                f"{min(runs):,.3f}",
-                f"{statistics.median(runs):,.3f}",
-                str(len(runs)),
-                f"{more:+.1f} %",
-                "dearer" if more > options.tolerance else "ok",
-            ]
-        )
-    head = ["server CPU us/message", "baseline", "best", "median", "runs", "against baseline", ""]
-    print(table(head, rows))
-    if bad:
-        print(
-            f"More than {options.tolerance:g} % dearer than the baseline: {', '.join(bad)}", file=sys.stderr
-        )
-    return int(bool(bad))
-
-
-def write(options: argparse.Namespace, chosen: Sequence[Workload], measurement: Measurement) -> int:
-    """Measure, and write the baseline; returns the exit status."""
-    others = [each for each in _read(options.baseline) if _other_kind(each, measurement.facts)]
-    for _ in range(2 * options.rounds):
-        for workload in chosen:
-            measurement.once(workload)
-    facts = measurement.facts
-    baseline = {
-        "machine": facts,
-        "reference_ms": measurement.reference,
-        "workloads": {
-            workload.name: {
-                "arguments": list(workload.arguments),
-                "messages": workload.messages,
-                "best_us": min(measurement.runs[workload.name]),
-                "median_us": statistics.median(measurement.runs[workload.name]),
-                "runs": len(measurement.runs[workload.name]),
-            }
-            for workload in chosen
-        },
-    }
-    baselines = {"format": FORMAT, "baselines": [*others, baseline]}
-    options.baseline.write_text(json.dumps(baselines, indent=2) + "\n")
-    print(machine_line(facts) + f"\nwritten to {options.baseline}")
-    return 0
-
-
-def load(path: Path, chosen: Sequence[Workload], facts: Mapping[str, str]) -> dict[str, Any]:
-    """Read the baseline of this kind of machine, or the latest if there is none.
-
-    Raises SystemExit if it has none of these workloads, or one of them with other arguments.
-    """
-    baselines = _read(path)
-    if not baselines:
-        _give_up(f"there is no baseline to compare with in {path}; write one: make bench-baseline")
-    alike = [each for each in baselines if not _other_kind(each, facts)]
-    baseline = (alike or baselines)[-1]
-    known = [workload for workload in chosen if workload.name in baseline["workloads"]]
-    for workload in known or chosen:
-        before = baseline["workloads"].get(workload.name)
-        if before is None or (before["arguments"], before["messages"]) != (
-            list(workload.arguments),
-            workload.messages,
-        ):
-            _give_up(
-                f"{path} was measured with another {workload.name!r}; write it anew: make bench-baseline"
-            )
-    return baseline
-
-
-def _read(path: Path) -> list[dict[str, Any]]:
-    """The baselines in a file, the latest last; none without a file. Raises SystemExit for anything else."""
-    if not path.exists():
-        return []
+@contextmanager
+def _one_processor() -> Iterator[None]:
+    """Confine this process, and those that it starts during the block."""
+    processors = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {max(processors)})
     try:
-        content = json.loads(path.read_text())
-    except (OSError, ValueError) as error:
-        _give_up(f"{path} cannot be read ({error}); remove it, and write it anew: make bench-baseline")
-    if content.get("format") != FORMAT:
-        _give_up(f"{path} has another format; remove it, and write it anew: make bench-baseline")
-    return list(content["baselines"])
+        yield
+    finally:
+        os.sched_setaffinity(0, processors)
 
 
-def _other_kind(baseline: Mapping[str, Any], facts: Mapping[str, str]) -> list[str]:
-    """In what the machine of a baseline is of another kind than this one; nothing if it is not."""
-    return [name for name in SAME if baseline["machine"][name] != facts[name]]
+@contextmanager
+def _both_versions(
+    settings: Settings, other: Mapping[str, str], tools: Path
+) -> Iterator[tuple[Deployment, Deployment]]:
+    """Run the servers of the other version, which has this environment, and those of this checkout."""
+    with ExitStack() as stack:
+        parent = tools
+        if settings.servers == 1:
+            stack.enter_context(_one_processor())
+            parent = MEMORY if MEMORY.is_dir() else tools
+
+        def start(settings: Settings) -> Deployment:
+            home = stack.enter_context(tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=parent))
+            return stack.enter_context(deployments.liftbridge(settings, Path(home), tools, sys.executable))
+
+        yield start(replace(settings, environment=lambda _: other)), start(settings)
 
 
-def _give_up(reason: str) -> NoReturn:
-    print(f"bench-check: {reason}", file=sys.stderr)
-    raise SystemExit(2)
+def run_round(
+    other: Mapping[str, str], tools: Path, workloads: Sequence[Workload]
+) -> Iterator[tuple[Workload, list[Pair]]]:
+    """Yield two pairs for each workload. Each version goes first once, so that a trend favours neither."""
+    for settings, group in itertools.groupby(workloads, lambda workload: workload.settings):
+        with _both_versions(settings, other, tools) as versions:
+            for workload in group:
+                print(f"bench-check: {workload.name}", file=sys.stderr, flush=True)
+                with ExitStack() as stack:
+                    theirs, ours = (
+                        stack.enter_context(workload.connect(servers, workload.messages, tools))
+                        for servers in versions
+                    )
+                    turns = [run() for run in (theirs, ours, ours, theirs)]
+                yield workload, [(turns[0], turns[1]), (turns[3], turns[2])]
+
+
+def measure(
+    workloads: Sequence[Workload],
+    one_round: Callable[[Sequence[Workload]], Iterator[tuple[Workload, list[Pair]]]],
+    rounds: int = ROUNDS,
+    max_rounds: int = MAX_ROUNDS,
+) -> dict[str, list[Pair]]:
+    """Run `rounds` of all workloads, and up to `max_rounds` of those that look worse."""
+    pairs: dict[str, list[Pair]] = {workload.name: [] for workload in workloads}
+    for number in range(max(rounds, max_rounds)):
+        due = [
+            workload for workload in workloads if number < rounds or judge(pairs[workload.name]).looks_worse
+        ]
+        for workload, new_pairs in one_round(due):
+            pairs[workload.name] += new_pairs
+    return pairs
+
+
+def report(results: Mapping[str, Sequence[Pair]], against: str) -> int:
+    """Print the table, and return the exit status."""
+    rows, failed = [], []
+    for name, pairs in results.items():
+        verdict = judge(pairs)
+        rate, cpu_us = median(ours.rate for _, ours in pairs), median(ours.cpu_us for _, ours in pairs)
+        figures = f"{rate:,.0f}", f"{verdict.rate_ratio:.2f}", f"{cpu_us:,.2f}", f"{verdict.cpu_ratio:.2f}"
+        outcome = ", ".join(verdict.failures) or ("too noisy to tell" if verdict.looks_worse else "ok")
+        rows.append([name, *figures, str(len(pairs)), outcome])
+        if verdict.failures:
+            failed.append(f"{name} ({outcome})")
+    ratio = f"ratio to {against}"
+    print(table(["workload", "messages/s", ratio, "CPU µs per message", ratio, "turns", "verdict"], rows))
+    if failed:
+        print(f"bench-check: worse than {against}: {'; '.join(failed)}", file=sys.stderr)
+    return 1 if failed else 0
+
+
+def prepare_tools(workloads: Sequence[Workload], tools: Path) -> None:
+    """Make the secrets and build the load program that these workloads need."""
+    if any(workload.settings.secured for workload in workloads):
+        deployments.make_secrets(tools)
+    if any(workload.settings.servers > 1 for workload in workloads):
+        if shutil.which("go") is None:
+            raise BenchError("the workloads with replicas need Go; install it, or choose others with --only")
+        build_go_load(tools)
+
+
+def _build(commit: str) -> dict[str, str]:
+    """Return the environment in which a server runs that commit."""
+    # The cache needs the hash, because a branch moves.
+    command = ["git", "-C", str(HERE), "rev-parse", "--verify", "--quiet", f"{commit}^{{commit}}"]
+    resolved = subprocess.run(command, capture_output=True, text=True)
+    if resolved.returncode:
+        raise BenchError(
+            f"this clone has no commit {commit!r}; check the name, or run `git fetch --unshallow`"
+        )
+    print(f"bench-check: building {commit}, which takes minutes the first time", file=sys.stderr, flush=True)
+    return released.environment(resolved.stdout.strip(), optimized=True)
+
+
+def _parse() -> argparse.Namespace:
+    names = [workload.name for workload in WORKLOADS]
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--against", default=released.LATEST, metavar="COMMIT", help="(%(default)s)")
+    parser.add_argument("--only", choices=names, action="append", help="only this workload; repeatable")
+    parser.add_argument("--rounds", type=positive, default=ROUNDS, help="of each workload (%(default)s)")
+    parser.add_argument(
+        "--most-rounds", type=positive, default=MAX_ROUNDS, help="of one that looks worse (%(default)s)"
+    )
+    parser.add_argument("--share", type=float, default=1.0, help="of the messages, to try it out (1)")
+    parser.add_argument("--data-dir", type=Path, help="where three servers keep their data (a temporary one)")
+    options = parser.parse_args()
+    if sys.platform != "linux":
+        parser.error("this needs Linux, because other systems do not tell the CPU time of another process")
+    return options
 
 
 def main() -> int:
-    """Run the command line; returns the exit status."""
-    names = [workload.name for workload in WORKLOADS]
-    parser = argparse.ArgumentParser(description="Compare what a message costs the server with a baseline.")
-    parser.add_argument("--write", action="store_true", help="write the baseline, with twice as many rounds")
-    parser.add_argument("--baseline", type=Path, default=BASELINE, help=f"({BASELINE.name} beside this file)")
-    parser.add_argument(
-        "--against",
-        type=os.path.abspath,  # servers start in other directories; resolving links would leave the venv
-        metavar="PYTHON",
-        help="run the liftbridge of this interpreter in turns, and compare with it instead of the baseline",
-    )
-    parser.add_argument("--only", choices=names, action="append", help="only this workload")
-    parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"rounds at least ({ROUNDS})")
-    parser.add_argument(
-        "--most-rounds", type=int, default=MOST_ROUNDS, help=f"of what looks too dear ({MOST_ROUNDS})"
-    )
-    parser.add_argument("--repeat", type=int, default=REPEAT, help=f"runs in a round ({REPEAT})")
-    parser.add_argument("--share", type=float, default=1.0, help="of the messages, to try it out (1)")
-    parser.add_argument(
-        "--tolerance", type=float, default=TOLERANCE_PERCENT, help=f"percent ({TOLERANCE_PERCENT:g})"
-    )
-    parser.add_argument(
-        "--data-dir", type=Path, help=f"where the data is kept ({MEMORY}, or a temporary one)"
-    )
-    options = parser.parse_args()
-    chosen = [
+    options, facts = _parse(), machine.describe()
+    workloads = [
         replace(workload, messages=max(1, int(workload.messages * options.share)))
         for workload in WORKLOADS
         if not options.only or workload.name in options.only
     ]
-    parent = options.data_dir or (MEMORY if MEMORY.is_dir() else None)
-    with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=parent) as directory:
-        measurement = Measurement(Path(directory), options.repeat)
-        if options.against:
-            other = Measurement(Path(directory), options.repeat, options.against)
-            return compare_in_turns(options, chosen, measurement, other)
-        return (write if options.write else compare)(options, chosen, measurement)
+    try:
+        with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=options.data_dir) as directory:
+            tools = Path(directory).resolve()
+            prepare_tools(workloads, tools)
+            one_round = partial(run_round, _build(options.against), tools)
+            results = measure(workloads, one_round, options.rounds, options.most_rounds)
+    except (BenchError, subprocess.CalledProcessError, SystemExit) as error:  # a failed load program exits
+        print(f"bench-check: {error}", file=sys.stderr)
+        return 2
+    print(machine_line(facts))
+    return report(results, options.against)
 
 
 if __name__ == "__main__":

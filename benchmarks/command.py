@@ -12,17 +12,16 @@ from typing import Any
 Report = dict[str, Any]
 
 
-def bench(arguments: Sequence[str], python: str = sys.executable) -> tuple[Report | None, bool]:
+def bench(arguments: Sequence[str]) -> tuple[Report | None, bool]:
     """Run one workload; its progress and its errors go to standard error.
 
     Args:
         arguments: of `liftbridge-bench`.
-        python: the interpreter, which decides whose server and load are measured.
 
     Returns:
         Its report, None if there is none, and whether it failed or lost messages.
     """
     print(f"liftbridge-bench {shlex.join(arguments)}", file=sys.stderr, flush=True)
-    command = [python, "-m", "liftbridge.bench.main", *arguments, "--json"]
+    command = [sys.executable, "-m", "liftbridge.bench.main", *arguments, "--json"]
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True)
     return (json.loads(done.stdout) if done.stdout else None), done.returncode != 0

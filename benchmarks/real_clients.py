@@ -103,15 +103,16 @@ def prepared(
     load: Load,
     settings: Settings,
     secrets: Path,
-    python: str = sys.executable,
 ) -> Iterator[Callable[[], Result]]:
     """Start servers and clients, and yield a function that runs the load once.
 
-    The servers keep their data below `secrets`. `python` runs the Liftbridge servers.
+    The servers keep their data below `secrets`.
     """
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=secrets)))
-        servers = stack.enter_context(deployments.deploy(system, settings, directory, secrets, python))
+        servers = stack.enter_context(
+            deployments.deploy(system, settings, directory, secrets, sys.executable)
+        )
         flags: dict[str, object] = {"system": system, "replicas": settings.servers}
         if settings.secured:
             flags["secrets"] = secrets

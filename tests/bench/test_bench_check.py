@@ -1,112 +1,97 @@
-"""`make bench-check` with small message counts."""
+"""`make bench-check`: its verdict on made-up turns, and its workloads with small message counts."""
 
-import json
 import sys
+from dataclasses import replace
+from functools import partial
 
 import pytest
+import released
+from client_builds import BUILD_SECONDS
+from deploy_tools import program
 from test_bench_suite import script
 
-MACHINE = {"cpu": "2 x Fast", "python": "CPython 3.11.7"}
-NAME = "publish over NATS, never"
-CHECK = ["--rounds", 1, "--most-rounds", 2, "--repeat", 1, "--share", 0.02, "--only", NAME]
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the CPU time of others")
+SAME, SLOWER, COSTLIER = (1.0, 1.0), (0.55, 1.0), (1.0, 1.15)  # ratios of the rate and of the CPU time
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the CPU time of other processes")
-def test_higher_cost_per_message_fails_the_check(tmp_path):
-    """Compares with a baseline of equal cost, and with one of a tenth of the cost."""
-    baseline = tmp_path / "baseline.json"
-    other = {"machine": MACHINE}
-    baseline.write_text(json.dumps({"format": 2, "baselines": [other]}))
-    written = script("check.py", "--write", "--baseline", baseline, *CHECK, cwd=tmp_path)
-    assert written.status == 0, written.err
-    stored = json.loads(baseline.read_text())
-    assert stored["baselines"][0] == other
-    (own,) = stored["baselines"][1:]
-    workload = own["workloads"]["publish over NATS, never"]
-    assert 0 < workload["best_us"] <= workload["median_us"]
-    assert {"cpu", "kernel", "python", "commit"} <= own["machine"].keys()
-    # Runs this short differ by more than real ones do.
-    same = script("check.py", "--baseline", baseline, "--tolerance", 900, *CHECK, cwd=tmp_path)
-    assert same.status == 0, same.err
-    assert "| publish over NATS, never |" in same.out
-    workload["best_us"] /= 10
-    baseline.write_text(json.dumps(stored))
-    dearer = script("check.py", "--baseline", baseline, *CHECK, cwd=tmp_path)
-    assert dearer.status == 1, dearer.out
-    assert "More than 10 % dearer than the baseline: publish over NATS, never" in dearer.err
-    (row,) = (line for line in dearer.out.splitlines() if line.startswith("| publish over NATS, never |"))
-    assert int(row.split("|")[5]) == 2  # it was run again before that was said
+@pytest.fixture(name="check")
+def _check(part):
+    return part("check")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the CPU time of other processes")
-def test_cluster_workload_is_skipped_until_it_has_a_baseline(tmp_path):
-    baseline, events = tmp_path / "baseline.json", "events, 3 replicas, 12 partitions"
-    arguments = ["--baseline", baseline, *CHECK, "--only", events]
-    written = script("check.py", "--write", *arguments, cwd=tmp_path)
-    assert written.status == 0, written.err
-    stored = json.loads(baseline.read_text())
-    assert stored["baselines"][0]["workloads"].pop(events)["best_us"] > 0
-    baseline.write_text(json.dumps(stored))
-    done = script("check.py", "--tolerance", 900, *arguments, cwd=tmp_path)
-    assert done.status == 0, done.err
-    assert f"skipping {events!r}" in done.err
+def pairs(check, ratios):
+    """Pairs of turns with these ratios, on a machine whose speed changes from pair to pair."""
+    speeds = [1 + number % 3 / 2 for number in range(len(ratios))]
+    return [
+        (check.Turn(1000 * speed, 10 / speed), check.Turn(1000 * speed * rate, 10 / speed * cpu))
+        for speed, (rate, cpu) in zip(speeds, ratios, strict=True)
+    ]
 
 
 @pytest.mark.parametrize(
-    ("text", "reason"),
+    ("ratios", "outcome", "status"),
     [
-        (None, "there is no baseline"),
-        ("{", "cannot be read"),
-        ('{"format": 0}', "another format"),
-        (json.dumps({"format": 2, "baselines": []}), "there is no baseline"),
-        (
-            json.dumps({"format": 2, "baselines": [{"machine": MACHINE, "workloads": {}}]}),
-            "measured with another 'publish over NATS, never'",
-        ),
+        ([SAME] * 8, "ok", 0),
+        ([(2.0, 0.5)] * 8, "ok", 0),
+        ([(0.85, 1.08)] * 8, "ok", 0),
+        ([SAME] * 5 + [(0.5, 2.0)] * 3, "ok", 0),
+        ([(0.5, 2.0)] * 5 + [(2.0, 0.5)] * 3, "too noisy to tell", 0),
+        ([SLOWER] * 8, "lower rate", 1),
+        ([COSTLIER] * 8, "more CPU time", 1),
+        ([(0.5, 2.0)] * 6 + [(2.0, 0.5)] * 2, "lower rate, more CPU time", 1),
     ],
 )
-def test_incompatible_baseline_is_rejected(tmp_path, text, reason):
-    baseline = tmp_path / "baseline.json"
-    if text is not None:
-        baseline.write_text(text)
-    done = script("check.py", "--baseline", baseline, *CHECK, cwd=tmp_path)
+def test_verdict_needs_a_median_beyond_the_limit_and_turns_that_agree(check, capsys, ratios, outcome, status):
+    assert check.report({"ingest": pairs(check, ratios)}, "main") == status
+    printed = capsys.readouterr()
+    assert f"| 8 | {outcome} |" in printed.out
+    assert printed.err == (f"bench-check: worse than main: ingest ({outcome})\n" if status else "")
+
+
+def test_workload_that_looks_worse_gets_more_rounds_until_it_is_cleared(check):
+    steady, disturbed, slower = workloads = check.WORKLOADS[:3]
+    ratios = {
+        steady.name: iter([SAME] * 9),
+        disturbed.name: iter([COSTLIER] * 3 + [SAME] * 6),
+        slower.name: iter([SLOWER] * 9),
+    }
+
+    def one_round(due):
+        return ((workload, pairs(check, [next(ratios[workload.name])] * 2)) for workload in due)
+
+    results = check.measure(workloads, one_round, rounds=3, max_rounds=9)
+    assert [len(turns) for turns in results.values()] == [6, 12, 18]
+    assert [check.judge(turns).failures for turns in results.values()] == [(), (), ("lower rate",)]
+
+
+@linux_only
+@pytest.mark.long
+@pytest.mark.timeout(BUILD_SECONDS)
+def test_every_workload_runs_against_the_last_release(check, tmp_path):
+    program("go")
+    workloads = [replace(workload, messages=workload.messages // 100) for workload in check.WORKLOADS]
+    check.prepare_tools(workloads, tmp_path)
+    one_round = partial(check.run_round, released.environment(released.LATEST), tmp_path)
+    for name, measured in check.measure(workloads, one_round, rounds=1, max_rounds=1).items():
+        assert len(measured) == 2, name
+        assert all(turn.rate > 0 and turn.cpu_us > 0 for pair in measured for turn in pair), name
+
+
+@linux_only
+def test_other_version_runs_in_its_own_environment(check, tmp_path):
+    (tmp_path / "liftbridge.py").write_text("raise SystemExit('the other version')")
+    with pytest.raises(check.BenchError, match="the other version"):
+        list(check.run_round({"PYTHONPATH": str(tmp_path)}, tmp_path, check.WORKLOADS[:1]))
+
+
+def test_workloads_with_replicas_are_not_skipped_without_go(check, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(check.BenchError, match="need Go"):
+        check.prepare_tools(check.WORKLOADS[-1:], tmp_path)
+
+
+@linux_only
+def test_unknown_commit_is_an_error(tmp_path):
+    done = script("check.py", "--against", "no-such-commit", "--only", "ingest, never", cwd=tmp_path)
     assert done.status == 2
-    assert reason in done.err
-    assert "make bench-baseline" in done.err
-
-
-def test_committed_baselines_match_the_benchmarks(part):
-    check = part("check")
-    machines = [each["machine"] for each in json.loads(check.BASELINE.read_text())["baselines"]]
-    assert machines
-    for machine in machines:
-        baseline = check.load(check.BASELINE, check.WORKLOADS, machine)
-        assert baseline["machine"] == machine
-        assert all(workload["best_us"] > 0 for workload in baseline["workloads"].values())
-
-
-@pytest.mark.parametrize(
-    ("facts", "reference", "factor"),
-    [
-        ({}, 10.0, 1.0),
-        ({}, 8.0, 1.0),  # on the same machine nothing gets stricter
-        ({}, 12.0, 1.2),
-        ({"cpu": "2 x Slow"}, 20.0, 2.0),
-        ({"cpu": "4 x Faster"}, 5.0, 0.5),
-        ({"python": "CPython 3.14.0"}, 8.0, 0.8),
-    ],
-)
-def test_different_machine_is_detected_by_reference_time(part, facts, reference, factor):
-    check = part("check")
-    baseline = {"machine": MACHINE, "reference_ms": {"checksum": 4.0, "file": 6.0}}
-    found, why = check.scale(baseline, MACHINE | facts, {"checksum": reference / 2, "file": reference / 2})
-    assert found == pytest.approx(factor)
-    assert ("estimate" in why) == bool(facts)
-    assert check.dearer([3.0, 2.2], 2.0 * found) == pytest.approx((1.1 / factor - 1) * 100)
-
-
-def test_reference_measures_cpu_time(part, tmp_path):
-    found = part("reference").measure(tmp_path)
-    assert set(found) == {"checksum", "interpreter", "file", "socket"}
-    assert all(ms > 0 for ms in found.values())
-    assert list(tmp_path.iterdir()) == []
+    assert "no commit 'no-such-commit'" in done.err

@@ -40,14 +40,16 @@ LATEST = RELEASES["0.7.0"]
 _ABI = sysconfig.get_config_var("SOABI")
 
 
-def environment(commit: str = COMMIT) -> dict[str, str]:
+def environment(commit: str = COMMIT, *, optimized: bool = False) -> dict[str, str]:
     """What makes a server run the version of a commit, which is built if it has not been.
 
+    Tests use builds without the compiler's optimization, which are ready sooner but useless for benchmarks.
     Without that commit, the test is skipped or fails (`require_commit`).
     """
     require_extended("a released version")
     require_commit(commit)
-    target = cached(f"released/{commit}-{_ABI}", partial(_build, commit))
+    name = f"released/{commit}-{_ABI}{'-optimized' if optimized else ''}"
+    target = cached(name, partial(_build, commit, optimized))
     return {"PYTHONPATH": str(target / "src")}
 
 
@@ -86,7 +88,7 @@ def assert_refuses(server, version: str) -> None:
     assert stored() == before
 
 
-def _build(commit: str, target: Path) -> None:
+def _build(commit: str, optimized: bool, target: Path) -> None:
     for leftover in ("src", "build"):  # of an interrupted build
         shutil.rmtree(target / leftover, ignore_errors=True)
     files = ("src", "setup.py", "pyproject.toml", "README.md")
@@ -101,7 +103,7 @@ def _build(commit: str, target: Path) -> None:
     extensions = ["_log", wire]
     if (target / "src/liftbridge/native/_replication.pyx").exists():
         extensions += ["native._replication", "native._table"]  # which servers and clients need since 0.7.0
-    for extension in extensions:
+    for extension in [""] if optimized else extensions:  # an empty name selects the ordinary build
         subprocess.run(
             [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"],
             cwd=target,
