@@ -96,7 +96,7 @@ def test_one_day_needs_only_the_objects_of_that_day(shared, s3, archive, count):
         (only,) = fetched(s3, "data")
         assert f"/data/{day + 1:010}/" in only
         loaded = [path for path, requests in Counter(fetched(s3, "backups")).items() if requests > 1]
-        assert len(loaded) <= 3  # of the others, only the summary is read
+        assert len(loaded) <= 4  # two before the day, one after it, and the newest; else only summaries
     assert archive.read(midnights[0]) == (of_day(*range(count)), [])
     assert values(archive.name, archive.url) == of_day(count - 2, count - 1)
 
