@@ -84,3 +84,10 @@ def size_text(value: int) -> str:
             number = value / length
             return f"{value // length}{unit}" if value % length == 0 else f"{number:.1f}{unit}"
     return f"{value}B"
+
+
+def rate_text(rate: float) -> str:
+    """Format a number of messages per second."""
+    if 0 < rate < 0.1:
+        return f"{rate:.2f}"
+    return f"{rate:.1f}" if 0 < rate < 10 else f"{rate:.0f}"

@@ -34,7 +34,13 @@ from liftbridge.client._cluster.queues import (
     QueuePosition,
     RetriedJobs,
 )
-from liftbridge.client._cluster.readers import OpenSubscription, QueueReader, StreamReaders
+from liftbridge.client._cluster.readers import (
+    MessageSources,
+    OpenSubscription,
+    QueueReader,
+    StreamPublisher,
+    StreamReaders,
+)
 from liftbridge.client._cluster.streams import (
     PartitionContents,
     PurgedPartition,
@@ -144,4 +150,6 @@ __all__ = [
     "StreamReaders",
     "OpenSubscription",
     "QueueReader",
+    "StreamPublisher",
+    "MessageSources",
 ]

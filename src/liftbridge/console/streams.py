@@ -10,8 +10,8 @@ from typing import Any
 from liftbridge import client as lc
 from liftbridge.admin.streams.contents import partition_of, problem_document
 from liftbridge.admin.streams.partition_fields import FIELDS, PartitionTableColumn
-from liftbridge.admin.streams.readers import summary_of
-from liftbridge.client import PartitionInfo, StreamDescription, StreamSettings
+from liftbridge.admin.streams.readers import publisher_name, sources_text, summary_of
+from liftbridge.client import PartitionInfo, StreamDescription, StreamPublisher, StreamSettings
 from liftbridge.console.arguments import choices_of, setting_flag
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import ApiError, milliseconds
@@ -259,7 +259,7 @@ def size_text(value: int) -> str:
 
 
 async def readers_document(client: lc.Client, stream: str, first: int, count: int) -> dict[str, object]:
-    """Return a page of a stream's readers, and the reasons why the list may be incomplete."""
+    """Return a page of a stream's readers, its fastest publishers, and why either may be incomplete."""
     begun = time.monotonic()
     found = await client.cluster.readers(stream)
     readers = summary_of(found)
@@ -268,5 +268,20 @@ async def readers_document(client: lc.Client, stream: str, first: int, count: in
         "first": first,
         "rows": [each._asdict() for each in readers[first : first + count]],
         "incomplete": found.incomplete,
+        "publishers": {
+            "found": len(found.publishers),
+            "rows": [_publisher_document(each) for each in found.publishers[:count]],
+            "sources": found.sources and sources_text(found.sources),
+            "incomplete": found.publishers_incomplete,
+        },
         "interval": (time.monotonic() - begun) * _READERS_INTERVAL_FACTOR * 1000,
+    }
+
+
+def _publisher_document(publisher: StreamPublisher) -> dict[str, object]:
+    return {
+        "name": publisher_name(publisher),
+        "details": ", ".join(filter(None, (f"on {publisher.broker}", publisher.agent.partition(" ")[0]))),
+        "in": publisher.messages_per_second,
+        "bytes_in": publisher.bytes_per_second,
     }

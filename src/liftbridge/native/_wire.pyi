@@ -94,6 +94,7 @@ class ReceiveCounters:
     delays: JobDelayTracker
     has_delays: bool
     def __init__(self, total: ReceiveCounters | None = None) -> None: ...
+    def rates_by_source(self, now: float) -> tuple[float, float, float]: ...
 
 class NatsRepublishBuffer:
     waiters: dict[PartitionIntake, None]
@@ -374,6 +375,23 @@ class QuotaMeter:
     ) -> None: ...
     def mark_paid(self) -> None: ...
 
+class PublisherTraffic:
+    meter: Final[TrafficMeter]
+    messages: Final[int]
+    since: Final[int]
+    active_at: Final[float]
+
+class PublisherTable:
+    streams: Final[dict[bytes, dict[Any, PublisherTraffic]]]
+    count: Final[int]
+    def __init__(self, max_per_name: int, max_count: int) -> None: ...
+    def remove_idle(self, stream_id: bytes, before: float) -> None: ...
+
+class PublisherCounter:
+    def __init__(self, table: PublisherTable, names: tuple[object, ...]) -> None: ...
+    def add(self, stream_id: bytes, messages: int, size: int) -> int: ...
+    def end_batch(self) -> None: ...
+
 class FrameWriter:
     def __init__(self, send: Callable[[bytes], object], read_cycle: ReadCycle | None = None) -> None: ...
 
@@ -531,6 +549,7 @@ class PublishCall(InlineRequestHandler, Generic[_Owner]):
     is_internal: bool
     denied: int
     meter: QuotaMeter | None
+    counter: PublisherCounter | None
     credit: int
     obstacle: Final[PublishWaitReason]
     obstacle_detail: Final[Any]

@@ -43,7 +43,7 @@ class Problem(_message.Message):
     def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., advice: _Optional[str] = ..., stores: bool = ..., reads: bool = ..., since: _Optional[int] = ..., broker: _Optional[str] = ..., peer: _Optional[str] = ...) -> None: ...
 
 class BrokerStatus(_message.Message):
-    __slots__ = ("id", "addresses", "rack", "state", "epoch", "replicas", "leaders", "votes", "controller", "feature_level", "hindrance", "problems", "stored_bytes", "checked_bytes", "version", "notices", "machine", "quotas")
+    __slots__ = ("id", "addresses", "rack", "state", "epoch", "replicas", "leaders", "votes", "controller", "feature_level", "hindrance", "problems", "stored_bytes", "checked_bytes", "version", "notices", "machine", "disk", "quotas")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -61,6 +61,7 @@ class BrokerStatus(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
+    DISK_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
     id: str
     addresses: _containers.RepeatedScalarFieldContainer[str]
@@ -79,8 +80,25 @@ class BrokerStatus(_message.Message):
     version: str
     notices: _containers.RepeatedScalarFieldContainer[str]
     machine: str
+    disk: DiskSpace
     quotas: _containers.RepeatedCompositeFieldContainer[ReachedQuota]
-    def __init__(self, id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., replicas: _Optional[int] = ..., leaders: _Optional[int] = ..., votes: bool = ..., controller: bool = ..., feature_level: _Optional[int] = ..., hindrance: _Optional[str] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., machine: _Optional[str] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., replicas: _Optional[int] = ..., leaders: _Optional[int] = ..., votes: bool = ..., controller: bool = ..., feature_level: _Optional[int] = ..., hindrance: _Optional[str] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., machine: _Optional[str] = ..., disk: _Optional[_Union[DiskSpace, _Mapping]] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
+
+class DiskSpace(_message.Message):
+    __slots__ = ("free_bytes", "total_bytes", "min_free_bytes", "trend", "trend_seconds", "seconds_left")
+    FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MIN_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TREND_FIELD_NUMBER: _ClassVar[int]
+    TREND_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_LEFT_FIELD_NUMBER: _ClassVar[int]
+    free_bytes: int
+    total_bytes: int
+    min_free_bytes: int
+    trend: float
+    trend_seconds: int
+    seconds_left: int
+    def __init__(self, free_bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ..., min_free_bytes: _Optional[int] = ..., trend: _Optional[float] = ..., trend_seconds: _Optional[int] = ..., seconds_left: _Optional[int] = ...) -> None: ...
 
 class ReachedQuota(_message.Message):
     __slots__ = ("quota", "limit", "client", "stream", "from_nats")
@@ -346,7 +364,7 @@ class PartitionProblem(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., problem: _Optional[_Union[Problem, _Mapping]] = ...) -> None: ...
 
 class StreamDescription(_message.Message):
-    __slots__ = ("stream", "partitions", "first", "next", "high_watermark", "received", "stream_id", "bytes", "oldest_time", "newest_time", "messages_in", "bytes_in", "messages_out", "bytes_out", "settings", "mirror_lag", "mirror_time", "mirror_state_time", "erasures")
+    __slots__ = ("stream", "partitions", "first", "next", "high_watermark", "received", "stream_id", "bytes", "oldest_time", "newest_time", "messages_in", "bytes_in", "messages_out", "bytes_out", "settings", "mirror_lag", "mirror_time", "mirror_state_time", "erasures", "messages", "messages_exact")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
@@ -366,6 +384,8 @@ class StreamDescription(_message.Message):
     MIRROR_TIME_FIELD_NUMBER: _ClassVar[int]
     MIRROR_STATE_TIME_FIELD_NUMBER: _ClassVar[int]
     ERASURES_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_EXACT_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partitions: _containers.RepeatedScalarFieldContainer[int]
     first: _containers.RepeatedScalarFieldContainer[int]
@@ -385,7 +405,9 @@ class StreamDescription(_message.Message):
     mirror_time: _containers.RepeatedScalarFieldContainer[int]
     mirror_state_time: _containers.RepeatedScalarFieldContainer[int]
     erasures: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., first: _Optional[_Iterable[int]] = ..., next: _Optional[_Iterable[int]] = ..., high_watermark: _Optional[_Iterable[int]] = ..., received: _Optional[_Iterable[int]] = ..., stream_id: _Optional[str] = ..., bytes: _Optional[_Iterable[int]] = ..., oldest_time: _Optional[_Iterable[int]] = ..., newest_time: _Optional[_Iterable[int]] = ..., messages_in: _Optional[_Iterable[float]] = ..., bytes_in: _Optional[_Iterable[float]] = ..., messages_out: _Optional[_Iterable[float]] = ..., bytes_out: _Optional[_Iterable[float]] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., mirror_lag: _Optional[_Iterable[int]] = ..., mirror_time: _Optional[_Iterable[int]] = ..., mirror_state_time: _Optional[_Iterable[int]] = ..., erasures: _Optional[_Iterable[int]] = ...) -> None: ...
+    messages: _containers.RepeatedScalarFieldContainer[int]
+    messages_exact: _containers.RepeatedScalarFieldContainer[bool]
+    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., first: _Optional[_Iterable[int]] = ..., next: _Optional[_Iterable[int]] = ..., high_watermark: _Optional[_Iterable[int]] = ..., received: _Optional[_Iterable[int]] = ..., stream_id: _Optional[str] = ..., bytes: _Optional[_Iterable[int]] = ..., oldest_time: _Optional[_Iterable[int]] = ..., newest_time: _Optional[_Iterable[int]] = ..., messages_in: _Optional[_Iterable[float]] = ..., bytes_in: _Optional[_Iterable[float]] = ..., messages_out: _Optional[_Iterable[float]] = ..., bytes_out: _Optional[_Iterable[float]] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., mirror_lag: _Optional[_Iterable[int]] = ..., mirror_time: _Optional[_Iterable[int]] = ..., mirror_state_time: _Optional[_Iterable[int]] = ..., erasures: _Optional[_Iterable[int]] = ..., messages: _Optional[_Iterable[int]] = ..., messages_exact: _Optional[_Iterable[bool]] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
     __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age", "cleaner_interval", "segment_max_bytes", "segment_max_age", "compact_enabled", "compact_tombstones", "compact_max_goroutines", "auto_pause_time", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "compression", "sync_policy", "encryption", "dedup_window", "nats_acks", "nats_plain", "nats_zero_suffix", "nats_copies", "keyed", "key_from_subject", "own")
@@ -634,7 +656,7 @@ class DescribeStreamsResponse(_message.Message):
     def __init__(self, streams: _Optional[_Iterable[_Union[StreamDescription, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ..., followed: _Optional[_Iterable[_Union[StreamDescription, _Mapping]]] = ...) -> None: ...
 
 class BrokerHealth(_message.Message):
-    __slots__ = ("problems", "failing", "partitions", "stored_bytes", "checked_bytes", "version", "notices", "stuck_groups", "quotas")
+    __slots__ = ("problems", "failing", "partitions", "stored_bytes", "checked_bytes", "version", "notices", "stuck_groups", "disk", "quotas")
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     FAILING_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -643,6 +665,7 @@ class BrokerHealth(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     STUCK_GROUPS_FIELD_NUMBER: _ClassVar[int]
+    DISK_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
     problems: _containers.RepeatedCompositeFieldContainer[Problem]
     failing: int
@@ -652,8 +675,9 @@ class BrokerHealth(_message.Message):
     version: str
     notices: _containers.RepeatedScalarFieldContainer[str]
     stuck_groups: _containers.RepeatedCompositeFieldContainer[StuckGroup]
+    disk: DiskSpace
     quotas: _containers.RepeatedCompositeFieldContainer[ReachedQuota]
-    def __init__(self, problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., failing: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., stuck_groups: _Optional[_Iterable[_Union[StuckGroup, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
+    def __init__(self, problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., failing: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., stuck_groups: _Optional[_Iterable[_Union[StuckGroup, _Mapping]]] = ..., disk: _Optional[_Union[DiskSpace, _Mapping]] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
 
 class DescribeGroupsRequest(_message.Message):
     __slots__ = ("groups",)
@@ -885,19 +909,61 @@ class QueueReader(_message.Message):
     workers: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, group: _Optional[str] = ..., partition: _Optional[int] = ..., lag: _Optional[int] = ..., workers: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class PublisherDescription(_message.Message):
+    __slots__ = ("broker", "address", "client", "agent", "since", "messages", "messages_per_second", "bytes_per_second")
+    BROKER_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    AGENT_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    broker: str
+    address: str
+    client: str
+    agent: str
+    since: int
+    messages: int
+    messages_per_second: float
+    bytes_per_second: float
+    def __init__(self, broker: _Optional[str] = ..., address: _Optional[str] = ..., client: _Optional[str] = ..., agent: _Optional[str] = ..., since: _Optional[int] = ..., messages: _Optional[int] = ..., messages_per_second: _Optional[float] = ..., bytes_per_second: _Optional[float] = ...) -> None: ...
+
+class MessageSources(_message.Message):
+    __slots__ = ("grpc", "nats", "other_streams")
+    GRPC_FIELD_NUMBER: _ClassVar[int]
+    NATS_FIELD_NUMBER: _ClassVar[int]
+    OTHER_STREAMS_FIELD_NUMBER: _ClassVar[int]
+    grpc: float
+    nats: float
+    other_streams: float
+    def __init__(self, grpc: _Optional[float] = ..., nats: _Optional[float] = ..., other_streams: _Optional[float] = ...) -> None: ...
+
+class StreamPublishers(_message.Message):
+    __slots__ = ("publishers", "sources", "incomplete")
+    PUBLISHERS_FIELD_NUMBER: _ClassVar[int]
+    SOURCES_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    publishers: _containers.RepeatedCompositeFieldContainer[PublisherDescription]
+    sources: MessageSources
+    incomplete: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, publishers: _Optional[_Iterable[_Union[PublisherDescription, _Mapping]]] = ..., sources: _Optional[_Union[MessageSources, _Mapping]] = ..., incomplete: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class DescribeReadersResponse(_message.Message):
-    __slots__ = ("groups", "cursors", "subscriptions", "incomplete", "queues")
+    __slots__ = ("groups", "cursors", "subscriptions", "incomplete", "queues", "publishers")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     CURSORS_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
     QUEUES_FIELD_NUMBER: _ClassVar[int]
+    PUBLISHERS_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedCompositeFieldContainer[GroupDescription]
     cursors: _containers.RepeatedCompositeFieldContainer[CursorDescription]
     subscriptions: _containers.RepeatedCompositeFieldContainer[SubscriptionDescription]
     incomplete: _containers.RepeatedScalarFieldContainer[str]
     queues: _containers.RepeatedCompositeFieldContainer[QueueReader]
-    def __init__(self, groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., cursors: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., incomplete: _Optional[_Iterable[str]] = ..., queues: _Optional[_Iterable[_Union[QueueReader, _Mapping]]] = ...) -> None: ...
+    publishers: StreamPublishers
+    def __init__(self, groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., cursors: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., incomplete: _Optional[_Iterable[str]] = ..., queues: _Optional[_Iterable[_Union[QueueReader, _Mapping]]] = ..., publishers: _Optional[_Union[StreamPublishers, _Mapping]] = ...) -> None: ...
 
 class ExportStreamRequest(_message.Message):
     __slots__ = ("stream", "after", "partial", "all_state", "ordered_queues")

@@ -156,7 +156,14 @@ def test_deleted_group_has_no_positions_in_any_stream(shared, stubs, client):
 
 def test_client_gets_what_its_rights_allow(tmp_path):
     files = Files(tmp_path / "files")
-    rights = ("FetchPartitionMetadata", "CreateStream", "SetCursor", "Subscribe", "DescribeReaders")
+    rights = (
+        "FetchPartitionMetadata",
+        "CreateStream",
+        "SetCursor",
+        "Subscribe",
+        "DescribeReaders",
+        "Publish",
+    )
     files.write_policy(
         *(f"p, {name}, *, FetchMetadata" for name in ("admin", "earlier", "guest")),
         *(f"p, admin, s, {action}" for action in rights),
@@ -172,9 +179,15 @@ def test_client_gets_what_its_rights_allow(tmp_path):
         admin.set_cursor("__group:g", "s", 0, 0)
         admin.set_cursor("__group-begun:g", "s", 0, 1)
         admin.set_cursor("c", "s", 0, 0)
+        admin.publish("s", b"x")
         with admin.subscribe("s"):
             everything, some, nothing = (each.cluster.readers("s") for each in (admin, earlier, guest))
     assert [each.client for each in everything.subscriptions] == ["admin"]
+    assert [(each.client, each.messages) for each in everything.publishers] == [("admin", 1)]
+    assert (some.publishers, some.sources) == ((), None)
+    assert some.publishers_incomplete == (
+        "publishers are not known: this client lacks the permission DescribeReaders",
+    )
     assert (some.groups, list(some.cursors), some.subscriptions) == (everything.groups, ["c"], ())
     assert some.incomplete == (
         "subscriptions and work queues are not known: this client lacks the permission DescribeReaders",

@@ -1,4 +1,7 @@
-"""Finds and summarises the readers of a stream: groups, work queues, cursors and subscriptions."""
+"""Finds and summarises the readers of a stream: groups, work queues, cursors and subscriptions.
+
+Its publishers are reported beside them.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +10,18 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from liftbridge.admin.deferred import lc
+from liftbridge.admin.formatting import rate_text
 from liftbridge.util.formatting import counted, time_as_text
 
 if TYPE_CHECKING:
-    from liftbridge.client import ConsumerPosition, OpenSubscription, QueueReader, StreamReaders
+    from liftbridge.client import (
+        ConsumerPosition,
+        MessageSources,
+        OpenSubscription,
+        QueueReader,
+        StreamPublisher,
+        StreamReaders,
+    )
 
 
 class StreamReaderSummary(NamedTuple):
@@ -33,7 +44,10 @@ async def find_readers(client: lc.Client, stream: str) -> StreamReaders:
     try:
         return await client.cluster.readers(stream)
     except lc.RpcError as error:
-        return lc.StreamReaders(incomplete=(f"the readers are not known: {error}",))
+        return lc.StreamReaders(
+            incomplete=(f"the readers are not known: {error}",),
+            publishers_incomplete=(f"the publishers are not known: {error}",),
+        )
 
 
 def readers_document(found: StreamReaders) -> dict[str, object]:
@@ -64,7 +78,32 @@ def readers_document(found: StreamReaders) -> dict[str, object]:
         ],
         "subscriptions": [asdict(each) for each in found.subscriptions],
         "incomplete": list(found.incomplete),
+        "publishers": [asdict(each) for each in found.publishers],
+        "sources": found.sources and asdict(found.sources) | {"nats_share": found.sources.nats_share},
+        "publishers_incomplete": list(found.publishers_incomplete),
     }
+
+
+def publisher_name(publisher: StreamPublisher) -> str:
+    return " at ".join(filter(None, (publisher.client, publisher.address))) or "other clients"
+
+
+def sources_text(sources: MessageSources) -> str:
+    """Say in a sentence how many messages a stream receives, and from where."""
+    total = sources.grpc + sources.nats + sources.other_streams
+    if not total:
+        return "No publisher has sent the stream a message in the last minute."
+    shares = [f"{_percent(sources.nats / total)} from NATS", f"{_percent(sources.grpc / total)} through gRPC"]
+    if sources.other_streams:
+        shares.append(f"{_percent(sources.other_streams / total)} through other streams on its subjects")
+    return f"{rate_text(total)} messages a second came in about the last minute: {', '.join(shares)}."
+
+
+def _percent(share: float) -> str:
+    """Format a share, and round it neither to none nor to all."""
+    if 0 < share < 0.01:
+        return "under 1%"
+    return "over 99%" if 0.99 < share < 1 else f"{share:.0%}"
 
 
 def summary_of(found: StreamReaders) -> list[StreamReaderSummary]:

@@ -24,6 +24,7 @@ from liftbridge.broker.api.group_starts import GroupStartPositionWriter
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.broker.api.open_subscriptions import SubscriptionRegistry
 from liftbridge.broker.api.publish_servicer import PublishServicer
+from liftbridge.broker.api.publishers import PublisherRegistry
 from liftbridge.broker.api.stream_admin import warn_about_overlap, warn_about_replicas, warn_about_retention
 from liftbridge.broker.api.stream_description import removed_until
 from liftbridge.broker.api.subscription_heartbeats import SubscriptionHeartbeats
@@ -101,10 +102,11 @@ class ApiServicer(PublishServicer):
         groups: ConsumerGroupManager,
         group_starts: GroupStartPositionWriter,
         subscriptions: SubscriptionRegistry,
+        publishers: PublisherRegistry,
         metadata: MetadataResponseBuilder,
         forwarder: RpcForwarder,
     ) -> None:
-        super().__init__(services)
+        super().__init__(services, publishers)
         self.consume_calls = ConsumeHandler(services, tasks, groups, cursors, self)
         self._config = config = services.config
         self._controller = services[ClusterService].controller

@@ -34,6 +34,17 @@ MAX_SUBSCRIPTIONS = 10_000
 _AGENT_CHARACTERS = 100
 
 
+def address_of(context: CallContext) -> str:
+    """Return the host and port of a caller."""
+    return context.peer.removeprefix("ipv4:").removeprefix("ipv6:")
+
+
+def agent_of(context: CallContext) -> str:
+    """Return the beginning of a caller's user agent."""
+    agent = next((value for name, value in context.metadata if name == "user-agent"), "")
+    return str(agent)[:_AGENT_CHARACTERS]
+
+
 @dataclass(eq=False, slots=True)
 class _OpenSubscription:
     """One subscription that is currently delivering messages."""
@@ -124,14 +135,13 @@ class SubscriptionRegistry:
         return response
 
     def _describe(self, entry: _OpenSubscription) -> cluster_pb2.SubscriptionDescription:
-        agent = next((value for name, value in entry.context.metadata if name == "user-agent"), "")
         group = entry.consumer.groupId
         return cluster_pb2.SubscriptionDescription(
             broker=self._broker,
             partition=entry.partition.metadata.id,
-            address=entry.context.peer.removeprefix("ipv4:").removeprefix("ipv6:"),
+            address=address_of(entry.context),
             client=self._client_of(entry.context),
-            agent=str(agent)[:_AGENT_CHARACTERS],
+            agent=agent_of(entry.context),
             group=group,
             # Outside a group, the consumer id is unvalidated client input, so omit it.
             consumer=entry.consumer.consumerId if group else "",

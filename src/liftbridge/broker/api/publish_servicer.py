@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary
 import trio
 
 from liftbridge.broker.api.ack_inboxes import AckInboxValidator
+from liftbridge.broker.api.publishers import PublisherRegistry
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
@@ -47,6 +48,7 @@ from liftbridge.native._wire import (
     MessageCollectingSink,
     PublishCall,
     PublishCallKind,
+    PublisherCounter,
     PublishWaitReason,
 )
 from liftbridge.net.nats.connection import NatsPermissionError
@@ -100,7 +102,7 @@ class _InlinePublishCallback:
 
 
 class _CachedPermissions(NamedTuple):
-    """The permissions and quota meter that the inline calls on one connection share.
+    """The permissions, quota meter and counter that the inline calls on one connection share.
 
     They can be reused until the time `until`, by calls with the same gRPC `metadata`, as long as the route
     table is still at `version`.
@@ -129,7 +131,8 @@ class _AckInboxSubscriber:
 class PublishServicer(api_grpc.APIServicer):
     """The publish RPCs of `proto.API`, as the base class of `ApiServicer`."""
 
-    def __init__(self, services: ServiceRegistry) -> None:
+    def __init__(self, services: ServiceRegistry, publishers: PublisherRegistry) -> None:
+        self._publishers = publishers
         partitions = services[PartitionService]
         self._namespace = services.config.clustering.namespace
         self._state = services[ClusterService].controller.state
@@ -144,6 +147,8 @@ class PublishServicer(api_grpc.APIServicer):
             self._namespace, self._state, self._publisher.routes, self._authorizer
         )
         self._inline_callers = WeakKeyDictionary[object, _CachedPermissions]()  # by connection
+        # Without authorization and quotas, the inline calls of a connection share only this.
+        self._inline_counters = WeakKeyDictionary[object, PublisherCounter]()
         self._stopping = False
         self._waiting: set[trio.CancelScope] = set()  # see `_until_stop`
         self._publishing = 0  # open streaming calls
@@ -154,6 +159,7 @@ class PublishServicer(api_grpc.APIServicer):
     def _open(self, owner: Owner, context: CallContext, kind: PublishCallKind) -> PublishCall[Owner]:
         """Open a pipeline call that publishes to streams, with authorization and quotas attached."""
         call = self._publisher.open(owner, kind)
+        call.counter = self._publishers.counter(context)
         if self._authorizer is not None:
             call.restrict(self._authorizer.permit(context), self._authorizer.permitted_routes(context))
         if self._quotas.publishing is not None:
@@ -240,7 +246,11 @@ class PublishServicer(api_grpc.APIServicer):
         authorizer = self._authorizer
         version = self._publisher.routes.version
         if authorizer is None and self._quotas.publishing is None:
-            return self._publisher.open(owner, kind)
+            if (counter := self._inline_counters.get(rpc.connection)) is None:
+                counter = self._inline_counters[rpc.connection] = self._publishers.counter(rpc.context)
+            call = self._publisher.open(owner, kind)
+            call.counter = counter
+            return call
         caller = self._inline_callers.get(rpc.connection)
         if not (
             caller
@@ -339,11 +349,21 @@ class PublishServicer(api_grpc.APIServicer):
             request.rest_not_run = not call.published
             if subject:
                 self._publisher.paths.mark_in_nats(subject)
+                if call.published:
+                    self._count_for_recorders(request.context, subject, message.ByteSize())
             while call.responses.outstanding:
                 await wakeups.answers.wait()
         if call.responses.failed:
             raise self._failure(call, call.responses.take_answers(), message.stream)
         return EncodedGrpcMessages(call.responses.take_answers() or NO_ACK)
+
+    def _count_for_recorders(self, context: CallContext, subject: str, size: int) -> None:
+        """Count a message of `PublishToSubject` in each stream that records its subject."""
+        counter = self._publishers.counter(context)
+        for name in self._publisher.paths.recorders(subject):
+            if (stream := self._state.streams.get(name)) is not None:
+                counter.add(stream.stream_id.bytes, 1, size)
+        counter.end_batch()
 
     async def _wait_unary(
         self,

@@ -42,7 +42,7 @@ RESPONSE_TIMEOUT = 2.0
 
 # Problems that the requesting server can derive from its own copy of the metadata.
 _OF_METADATA = (PartitionProblemCause.NO_LEADER, PartitionProblemCause.TOO_FEW_IN_SYNC)
-# From this feature level on, servers know every request that is sent with `ask_live`.
+# From this feature level on, servers know the requests that name no other level.
 _REQUESTS_LEVEL = 4
 _TOO_OLD = NoResponse("its version is too old", declined=True)
 
@@ -218,21 +218,32 @@ class ClusterHealthCollector:
         }
 
     async def ask_live(
-        self, servers: Collection[str], kind: PeerRequest[Question, Answer], question: Question
+        self,
+        servers: Collection[str],
+        kind: PeerRequest[Question, Answer],
+        question: Question,
+        level: int = _REQUESTS_LEVEL,
     ) -> dict[str, Answer | NoResponse]:
-        """Ask those of `servers` that are alive, and return a response or a reason for every one."""
+        """Ask those of `servers` that are alive, and return a response or a reason for every one.
+
+        `level` is the feature level from which servers know the request.
+        """
         live = [each for each in servers if each == self._broker or self._state.registry.alive(each)]
-        responses = await self._ask(live, kind, question)
+        responses = await self._ask(live, kind, question, level)
         return {each: responses.get(each, NoResponse("it sends no heartbeats")) for each in servers}
 
     async def _ask(
-        self, servers: Collection[str], kind: PeerRequest[Question, Answer], question: Question
+        self,
+        servers: Collection[str],
+        kind: PeerRequest[Question, Answer],
+        question: Question,
+        level: int = _REQUESTS_LEVEL,
     ) -> dict[str, Answer | NoResponse]:
         responses: dict[str, Answer | NoResponse] = {}
         for broker, each in (await self._requests.ask_all(servers, kind, question, RESPONSE_TIMEOUT)).items():
             # A server that knows the request declines only while it is starting or overloaded.
             record = self._state.brokers.get(broker)
             declined = isinstance(each, NoResponse) and each.declined
-            is_old = declined and record is not None and record.feature_level < _REQUESTS_LEVEL
+            is_old = declined and record is not None and record.feature_level < level
             responses[broker] = _TOO_OLD if is_old else each
         return responses

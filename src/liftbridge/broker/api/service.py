@@ -26,6 +26,7 @@ from liftbridge.broker.api.group_starts import GroupStartPositionWriter
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, SubscriptionRegistry
 from liftbridge.broker.api.partition_offsets import PartitionOffsetLookup
+from liftbridge.broker.api.publishers import PUBLISHERS, PublisherRegistry
 from liftbridge.broker.api.queue_servicer import QueueServicer
 from liftbridge.broker.api.restoring import RestoreHandler
 from liftbridge.broker.api.server_health import ClusterHealthCollector
@@ -33,6 +34,7 @@ from liftbridge.broker.api.state_stores import ClusterStateStores
 from liftbridge.broker.api.stream_admin import StreamAdmin
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.authz.authorizer import identity_of
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster.shutdown import hand_over_leaderships
@@ -57,6 +59,7 @@ from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
 from liftbridge.net.nats.connection import NatsPermissionError
 from liftbridge.net.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
+from liftbridge.proto import cluster_pb2
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -88,13 +91,24 @@ class ApiService(BaseServerService):
         )
         self._losses = GroupLossCounter()
         self._explaining = ExplainHandler(services, self._health)
-        self._subscriptions = SubscriptionRegistry(
-            controller.broker, services[AccessControlService].authorizer, self._losses
+        authorizer = services[AccessControlService].authorizer
+        self._subscriptions = SubscriptionRegistry(controller.broker, authorizer, self._losses)
+        self._publishers = PublisherRegistry(
+            controller.broker, identity_of if authorizer is None else authorizer.client_of
         )
         self._callers = ForwardedIdentityVerifier()
         cluster.requests.serve(GET_KEY, self._callers.answer_key)
         cluster.requests.serve(SUBSCRIPTIONS, self._subscriptions.describe)
+        cluster.requests.serve(PUBLISHERS, self._describe_publishers)
         cluster.requests.serve(REPORT, self._groups.answer_report)
+
+    async def _describe_publishers(
+        self, request: cluster_pb2.DescribeReadersRequest
+    ) -> cluster_pb2.StreamPublishers:
+        stream = self._cluster_service.controller.state.streams.get(request.stream)
+        if stream is None:  # this server does not know it yet, and so has accepted no message for it
+            return cluster_pb2.StreamPublishers()
+        return await self._publishers.describe(stream, self._partitions.streams.of_stream(stream.name))
 
     async def start(self) -> None:
         """Join the cluster, and start serving clients as soon as this server can lead partitions.
@@ -121,6 +135,7 @@ class ApiService(BaseServerService):
         self._add_services()
         self.tasks.start_soon(retrying, "key_fences", self._stream_admin.keying.lift_abandoned_fences)
         self.tasks.start_soon(retrying, "monitoring", self._connections.warn_if_open)
+        self.tasks.start_soon(retrying, "monitoring", self._publishers.run)
         self.tasks.start_soon(
             self._services[AccessControlService].run, self._connections.rpc.use_tls, self._use_peer_tls
         )
@@ -171,6 +186,7 @@ class ApiService(BaseServerService):
             self._groups,
             group_starts,
             self._subscriptions,
+            self._publishers,
             responses,
             forwarder,
         )

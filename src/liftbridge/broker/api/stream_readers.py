@@ -1,9 +1,11 @@
-"""The handler of `DescribeReaders`: lists the groups, work queues, cursors and subscriptions of a stream.
+"""The handler of `DescribeReaders`: lists the groups, work queues, cursors and subscriptions of a stream,
+and its publishers.
 
-Group members come from the metadata, stored positions from the leaders of `__cursors`, and subscriptions from
-every server with a replica of the stream. All sources are queried concurrently, each with its own timeout.
+Group members come from the metadata, stored positions from the leaders of `__cursors`, subscriptions from
+every server with a replica of the stream, and publishers from all servers. All of these are queried
+concurrently, each with its own timeout.
 
-Invariant: a slow, dead or outdated server never fails the call. The field `incomplete` explains whatever is
+Invariant: a slow, dead or outdated server never fails the call. The fields `incomplete` explain whatever is
 missing from the response.
 
 Tests: tests/system/server/test_server_readers.py, tests/virtual/test_virtual_reports.py.
@@ -21,6 +23,7 @@ from liftbridge.broker.api.backlogs import BacklogLookup
 from liftbridge.broker.api.group_admin import describe_members, describe_position, reader_position
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, SubscriptionRegistry
 from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsetLookup
+from liftbridge.broker.api.publishers import PUBLISHERS
 from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.internal_streams.cursor_listing import PAGE_SIZE, ClusterCursorLister, StreamPartition
 from liftbridge.broker.internal_streams.cursors import NO_POSITION
@@ -28,6 +31,8 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.requests import NoResponse
 from liftbridge.broker.time_slices import in_slices
+from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.features import PUBLISHERS_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.validation import CURSORS_STREAM
@@ -109,6 +114,7 @@ class DescribeReadersHandler:
             nursery.start_soon(add_bounds)
             if not request.positions_only:
                 nursery.start_soon(self._add_subscriptions, response, request, stream, partitions)
+                nursery.start_soon(self._add_publishers, response.publishers, request, stream)
                 nursery.start_soon(self._add_queues, response, stream.name, partitions)
             for each in () if stored is None else stored.partitions:
                 for found in (groups, cursors):
@@ -133,6 +139,36 @@ class DescribeReadersHandler:
                 response.incomplete.append(f"the subscriptions on {broker} are not known: {each}")
             else:
                 response.MergeFrom(each)
+
+    async def _add_publishers(
+        self,
+        report: cluster_pb2.StreamPublishers,
+        request: cluster_pb2.DescribeReadersRequest,
+        stream: StreamRecord,
+    ) -> None:
+        members = {each.id for each in self._state.brokers.values() if each.state is not BrokerState.REMOVED}
+        leaders = {partition.leader for partition in stream.partitions}
+        responses = await self._health.ask_live(
+            sorted({self._controller.broker, *members}), PUBLISHERS, request, PUBLISHERS_LEVEL
+        )
+        sources = cluster_pb2.MessageSources()
+        has_all_leaders = "" not in leaders
+        if not has_all_leaders:
+            report.incomplete.append("the share from NATS is not known: a partition has no leader")
+        for broker, response in responses.items():
+            if isinstance(response, NoResponse):
+                unknown = f"the publishers on {broker}"
+                if broker in leaders:
+                    has_all_leaders = False
+                    unknown += " and the share from NATS"
+                report.incomplete.append(f"{unknown} are not known: {response}")
+                continue
+            report.publishers.extend(response.publishers)
+            sources.grpc += response.sources.grpc
+            sources.nats += response.sources.nats
+            sources.other_streams += response.sources.other_streams
+        if has_all_leaders:
+            report.sources.CopyFrom(sources)
 
     async def _add_queues(self, response: _Response, stream: str, partitions: Collection[int]) -> None:
         try:

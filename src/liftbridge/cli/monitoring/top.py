@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 from liftbridge.admin.deferred import lc, trio
-from liftbridge.admin.formatting import plain
+from liftbridge.admin.formatting import plain, rate_text
 from liftbridge.admin.streams.contents import (
     PartitionSummary,
     count_cell,
@@ -156,7 +156,7 @@ def _order(word: str) -> Callable[[StreamTableRow], Any]:
 
 
 def _cells(row: StreamTableRow) -> tuple[object, ...]:
-    rate = f"{row.rate:.1f}" if 0 < row.rate < 10 else f"{row.rate:.0f}"
+    rate = rate_text(row.rate)
     received = time_as_text(row.last_received)
     problem = row.problem or "-"
     return row.stream, row.partitions, count_cell(row.messages), rate, row.state, received, problem

@@ -1,7 +1,7 @@
 """`liftbridge stream info`: shows the settings, partitions and readers of a stream.
 
 A value that no server could provide is shown as `unknown`, or as null in JSON. Scripts parse piped output by
-line position, so the readers appear only on a terminal and in JSON.
+line position, so the readers and publishers appear only on a terminal and in JSON.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from liftbridge.admin.streams.contents import PartitionSummary, describe_stream,
 from liftbridge.admin.streams.partition_fields import partition_document, partition_table
 from liftbridge.admin.streams.readers import find_readers, readers_document
 from liftbridge.cli.common.output import CommandOutput
-from liftbridge.cli.streams.readers import show_summary
+from liftbridge.cli.streams.readers import SUMMARY_ROWS, show_publishers, show_summary
 from liftbridge.cli.streams.settings import settings_document, shown_settings
 from liftbridge.cli.transfer.mirror import mirror_document, mirror_lines
 from liftbridge.util.formatting import time_as_text
@@ -62,7 +62,10 @@ async def show(options: argparse.Namespace, client: lc.Client, output: CommandOu
         output.table(("SETTING", "VALUE", "SET FOR"), list(shown_settings(settings)))
     if output.terminal:
         output.line("")
-        show_summary(output, await find_readers(client, info.name))
+        readers = await find_readers(client, info.name)
+        show_summary(output, readers)
+        output.line("")
+        show_publishers(output, readers, SUMMARY_ROWS)
 
 
 def _size_of(partitions: Sequence[PartitionSummary]) -> int | None:

@@ -59,9 +59,16 @@ def parser() -> argparse.ArgumentParser:
     _add_name(info)
     add_client_action(info, show)
 
-    readers = actions.add_parser("readers", help="show the readers of each partition and their lag")
+    readers = actions.add_parser(
+        "readers", help="show the readers of each partition and their lag, and the publishers and their rates"
+    )
     _add_name(readers)
     add_partitions(readers)
+    readers.add_argument(
+        "--publishers",
+        action="store_true",
+        help="list only the publishers of the stream, which a pipe otherwise does not get",
+    )
     add_client_action(readers, show_readers)
 
     change = actions.add_parser("edit", help="change the settings and subjects of a stream")

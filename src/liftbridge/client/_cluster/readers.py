@@ -1,9 +1,10 @@
-"""`Cluster.readers`, which lists the readers of a stream.
+"""`Cluster.readers`, which lists the readers and publishers of a stream.
 
 The RPC `DescribeReaders` normally returns all readers. If the server is too old or the authorization policy
 denies that RPC, the client falls back to `DescribeGroups` for the groups and `ExportStream` for the cursors.
 
-Invariant: `StreamReaders.incomplete` has a reason for everything that could not be determined.
+Invariant: `StreamReaders.incomplete` or `publishers_incomplete` has a reason for everything that could not be
+determined.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
 # Prefixes of the cursor ids that consumer groups use internally: one for their positions, and one for the
 # number of partitions that have a stored start position.
 _GROUP_CURSOR_PREFIXES = (GROUP_CURSORS, BEGUN_CURSORS)
+_TOO_OLD = "are not known: the responding server is too old to report them"
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +70,51 @@ class QueueReader:
 
 
 @dataclass(frozen=True, slots=True)
+class StreamPublisher:
+    """A gRPC client that has published to a stream in the last minute, as its server sees it.
+
+    A server with hundreds of them counts further ones together. Their `address` then has no port, or it is
+    empty, and finally so is `client`.
+    """
+
+    broker: str
+    """The id of the server to which the client is connected."""
+    address: str
+    """The host and port of the client, or of the proxy that it connects through."""
+    client: str
+    """The name in the client's token or certificate, or empty if it has none."""
+    agent: str
+    """The client's user agent."""
+    since: int
+    """The time of its first message, in ns since the epoch."""
+    messages: int
+    """The number of messages since then, including duplicates and those that the leader has refused."""
+    messages_per_second: float
+    """The average of about the last minute."""
+    bytes_per_second: float
+
+
+@dataclass(frozen=True, slots=True)
+class MessageSources:
+    """The messages per second that a stream has received in about the last minute, by source."""
+
+    grpc: float
+    """From gRPC clients that publish to the stream or to one of its subjects."""
+    nats: float
+    """From programs that publish on NATS themselves."""
+    other_streams: float
+    """From gRPC clients that publish to other streams on the same subjects, and are listed there."""
+
+    @property
+    def nats_share(self) -> float | None:
+        """The share of `nats` from 0 to 1, or None if the stream has received nothing."""
+        total = self.grpc + self.nats + self.other_streams
+        return self.nats / total if total else None
+
+
+@dataclass(frozen=True, slots=True)
 class StreamReaders:
-    """The result of `Cluster.readers`."""
+    """The result of `Cluster.readers`. Comparisons ignore the publishers, whose rates change constantly."""
 
     groups: Mapping[str, ConsumerGroup] = field(default_factory=dict)
     """The consumer groups by id, with only their members and positions for this stream."""
@@ -81,6 +126,12 @@ class StreamReaders:
     """The reasons why readers may be missing from the result. Empty if it is complete."""
     queues: tuple[QueueReader, ...] = ()
     """The work queues, sorted by group and partition."""
+    publishers: tuple[StreamPublisher, ...] = field(default=(), compare=False)
+    """The gRPC publishers of all partitions on all servers, the fastest first."""
+    sources: MessageSources | None = field(default=None, compare=False)
+    """Where the messages of all partitions come from, or None if a leader does not report it."""
+    publishers_incomplete: tuple[str, ...] = field(default=(), compare=False)
+    """The reasons why `publishers` or `sources` may be missing. Empty if they are complete."""
 
 
 class ClusterStreamReadersMixin(ClusterConsumerGroupMixin):
@@ -89,13 +140,14 @@ class ClusterStreamReadersMixin(ClusterConsumerGroupMixin):
     async def readers(
         self, stream: str, partitions: Sequence[int] = (), *, timeout: float | None = None
     ) -> StreamReaders:
-        """List the consumer groups, work queues, cursors and open subscriptions that read a stream.
+        """List the consumer groups, work queues, cursors and open subscriptions that read a stream,
+        and the clients that publish to it.
 
         Unreachable or outdated servers and missing permissions raise no error. They are
-        reported in `StreamReaders.incomplete`.
+        reported in `StreamReaders.incomplete` and `publishers_incomplete`.
 
         Args:
-            partitions: The partitions to include. Defaults to all.
+            partitions: The partitions whose readers to include. Defaults to all.
 
         Raises:
             NotFoundError: The stream or partition does not exist.
@@ -116,7 +168,10 @@ class ClusterStreamReadersMixin(ClusterConsumerGroupMixin):
             incomplete = [] if request.positions_only else [omitted]
             groups = await self._groups_in(stream, partitions, incomplete, timeout)
             cursors = await self._cursors_in(stream, partitions, incomplete, timeout)
-            return StreamReaders(groups, cursors, (), tuple(incomplete))
+            unknown = _unknown("publishers", "DescribeReaders", error)
+            return StreamReaders(groups, cursors, (), tuple(incomplete), publishers_incomplete=(unknown,))
+        report = response.publishers
+        publishers = (dataclass_of(StreamPublisher, each) for each in report.publishers)
         subscriptions = (dataclass_of(OpenSubscription, each) for each in response.subscriptions)
         return StreamReaders(
             {each.group: group_of(each) for each in response.groups},
@@ -127,6 +182,9 @@ class ClusterStreamReadersMixin(ClusterConsumerGroupMixin):
                 dataclass_of(QueueReader, each, lag=each.lag if each.HasField("lag") else None)
                 for each in response.queues
             ),
+            tuple(sorted(publishers, key=lambda each: -each.messages_per_second)),
+            dataclass_of(MessageSources, report.sources) if report.HasField("sources") else None,
+            tuple(report.incomplete) if response.HasField("publishers") else (f"publishers {_TOO_OLD}",),
         )
 
     async def _groups_in(
@@ -191,7 +249,7 @@ class ClusterStreamReadersMixin(ClusterConsumerGroupMixin):
 def _unknown(what: str, method: str, error: RpcError) -> str:
     """Describe why one kind of readers could not be listed."""
     if isinstance(error, UnsupportedError):
-        return f"{what} are not known: the responding server is too old to report them"
+        return f"{what} {_TOO_OLD}"
     if isinstance(error, PermissionDeniedError):
         return f"{what} are not known: this client lacks the permission {method}"
     return f"{what} are not known: {error}"

@@ -11,7 +11,7 @@ import { StreamMarks } from "./streams.js";
 import { Ago, Badge, Card, Icon, Loaded, Pager, Tabs, Time } from "./ui.js";
 
 const ROWS = 50;
-const TABS = [["messages", "Messages"], ["partitions", "Partitions"], ["readers", "Readers"], ["settings", "Settings"]];
+const TABS = [["messages", "Messages"], ["partitions", "Partitions"], ["readers", "Clients"], ["settings", "Settings"]];
 
 function Fact({ name, children }) {
   return html`<div><dt>${name}</dt><dd>${children}</dd></div>`;

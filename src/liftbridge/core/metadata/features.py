@@ -113,6 +113,8 @@ WRITE_AHEAD_LEVEL = 9
 COMPRESSED_FRAMES_LEVEL = 9
 # Leaders of this level send the ack of a forwarded message to the inbox that its client has chosen.
 FORWARDED_INBOXES_LEVEL = 9
+# Servers of this level report the publishers of a stream.
+PUBLISHERS_LEVEL = 9
 
 # The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0", 9: "0.8.0"}

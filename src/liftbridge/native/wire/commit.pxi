@@ -95,6 +95,7 @@ cdef class BatchCommitter:
         """Append the messages in the sink, unless the batch waits for more. This is called after each read."""
         cdef double delay
         self.replica.active_at = time.monotonic()
+        self.sink.counts.update_rates(self.replica.active_at)
         try:
             delay = self.replica.batch_seconds or self.gatherer.delay(self.sink.builder.count, self.replica.active_at)
             if self.sink.is_full():

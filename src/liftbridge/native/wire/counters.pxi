@@ -1,6 +1,6 @@
-# Counts the messages that a partition receives, for metrics and quotas.
+# Counts the messages that a partition receives, for metrics, quotas and the report of their sources.
 #
-# Uses: delays
+# Uses: delays, progress
 
 @cython.final
 cdef class ReceiveCounters:
@@ -12,6 +12,10 @@ cdef class ReceiveCounters:
     def __init__(self, ReceiveCounters total=None):
         self.total = total
         self.delays = JobDelayTracker()
+        now = time.monotonic()
+        self.from_grpc = TrafficMeter(now)
+        self.from_nats = TrafficMeter(now)
+        self.from_other_streams = TrafficMeter(now)
 
     cdef void delayed(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil:
         self.delays.record(found, offset, now)
@@ -19,12 +23,27 @@ cdef class ReceiveCounters:
         if self.total is not None:
             self.total.has_delays = True
 
-    cdef void received(self, size_t length, size_t from_nats) noexcept nogil:
+    cdef void received(self, size_t length, MessageSource source, uint32_t messages) noexcept nogil:
+        """Count a publish, which has several `messages` if it is an append."""
         self.messages_received += 1
         self.bytes_received += length
-        self.bytes_from_nats += from_nats
+        if source == SOURCE_NATS:
+            self.bytes_from_nats += length
+        self.unmetered[<int> source] += messages
         if self.total is not None:
-            self.total.received(length, from_nats)
+            self.total.received(length, source, messages)
+
+    cdef void update_rates(self, double now) noexcept:
+        """Move the latest counts to the meters. All meters are updated together, so that they cover the same period."""
+        self.from_grpc.add(self.unmetered[<int> SOURCE_GRPC], 0, now)
+        self.from_nats.add(self.unmetered[<int> SOURCE_NATS], 0, now)
+        self.from_other_streams.add(self.unmetered[<int> SOURCE_OTHER_STREAM], 0, now)
+        memset(self.unmetered, 0, sizeof(self.unmetered))
+
+    def rates_by_source(self, double now) -> tuple[float, float, float]:
+        """Return the messages per second from gRPC clients, from NATS clients, and from other streams."""
+        self.update_rates(now)
+        return self.from_grpc.rates(now)[0], self.from_nats.rates(now)[0], self.from_other_streams.rates(now)[0]
 
     cdef void refused(self, uint64_t count) noexcept nogil:
         self.messages_refused += count

@@ -2,7 +2,7 @@
 #
 # Invariant: `store_directly` gives a sink what it would have decoded from the envelope of `put_commands`.
 #
-# Uses: bytes, ttl, appends, envelope, plain, request, direct, incoming, parts, partition, routes
+# Uses: bytes, ttl, appends, envelope, plain, request, direct, incoming, counters, parts, partition, routes
 
 cdef inline size_t inbox_size(size_t length, uint64_t number) noexcept:
     return length + 1 + decimal_size(number) if length and number != NO_NUMBER else length
@@ -175,7 +175,7 @@ cdef int store_directly(
                 raise MemoryError  # the request was checked, so nothing else can fail
     if envelope.append.events and decode_events(envelope, &sink.headers) < 0:
         raise MemoryError
-    return sink.store(&message) if sink.route(&message) and sink.accept(&message) else False
+    return sink.store(&message) if sink.route(&message) and sink.accept(&message, SOURCE_GRPC) else False
 
 
 cdef Py_ssize_t plain_copies(ByteBuffer* b, const DecodedRequest* request, StreamRoute route) except -2:

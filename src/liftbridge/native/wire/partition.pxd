@@ -57,7 +57,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef inline bint is_acked_elsewhere(self, const IncomingMessage* message) noexcept nogil
     cdef inline int mark_as_no_ack(self, size_t start) except -1 nogil
     cdef inline bint route(self, IncomingMessage* message) noexcept nogil
-    cdef bint accept(self, IncomingMessage* message) noexcept nogil
+    cdef bint accept(self, IncomingMessage* message, MessageSource source) noexcept nogil
     cdef int store(self, IncomingMessage* message) except -1 nogil
     cdef inline bint is_full(self) noexcept nogil
     cpdef bytes release(self, int64_t leader, int64_t committed, int64_t now)
@@ -74,6 +74,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil
     cdef inline bint is_private(self, const uint8_t* subject, size_t length) noexcept nogil
     cdef inline bint is_from_predecessor(self, const IncomingMessage* message, const Delivery* raw) noexcept nogil
+    cdef inline MessageSource source_of(self, const IncomingMessage* message, const Delivery* raw) noexcept nogil
     cdef int other_stream_acks(self, const NatsHeader* expected, const uint8_t* subject, size_t length) except -1 nogil
     cdef int read_nats_headers(self, IncomingMessage* message, const uint8_t* block) except -1 nogil
     cdef Refusal validate(self, IncomingMessage* message) noexcept nogil

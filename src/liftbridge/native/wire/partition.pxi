@@ -225,7 +225,7 @@ cdef class PartitionSink(SubscriptionSink):
         return 1
 
     cdef void reject(self) noexcept nogil:
-        self.counts.received(0, 0)
+        self.counts.received(0, SOURCE_NATS, 0)  # the source is unknown, so it has no rate
         self.counts.refused(1)
 
     cdef void drop_copy(self) noexcept nogil:
@@ -286,7 +286,7 @@ cdef class PartitionSink(SubscriptionSink):
         if self.standby is not None and self.offer_to_standby(message, &delivery):
             bytes_clear(&self.headers)
             return 0
-        if not self.accept(&message):
+        if not self.accept(&message, self.source_of(&message, &delivery)):
             return 0
         if not keeps_headers:
             self.counts.dropped_headers()
@@ -357,9 +357,20 @@ cdef class PartitionSink(SubscriptionSink):
         )
         return not (message.is_misplaced and self.key_tokens)
 
-    cdef bint accept(self, IncomingMessage* message) noexcept nogil:
+    cdef inline MessageSource source_of(self, const IncomingMessage* message, const Delivery* raw) noexcept nogil:
+        """Return who has published a message that NATS has delivered."""
+        if message.envelope.relayed:
+            return SOURCE_OTHER_STREAM if self.is_for_another(&message.envelope) else SOURCE_GRPC
+        if is_any_plain_copy(
+            message.subject, message.subject_length, raw.data + self.header_size, raw.size - self.header_size,
+            self.header_size,
+        ):
+            return SOURCE_OTHER_STREAM
+        return SOURCE_NATS
+
+    cdef bint accept(self, IncomingMessage* message, MessageSource source) noexcept nogil:
         """Count a message, and return whether to go on with it."""
-        self.counts.received(message.size, 0 if message.envelope.relayed else message.size)
+        self.counts.received(message.size, source, max(message.envelope.append.events, 1u))
         if has_text_subjects(message):
             return True
         self.messages_undecodable += 1

@@ -23,6 +23,7 @@ cdef extern from "string.h" nogil:
 
 cdef enum:
     PLAIN_MARK = 55  # the length of `\r\nLiftbridge-Copy-Of: <UUID>:`
+    PLAIN_MARK_NAME = 22  # its length without the UUID and the colon
     PLAIN_CHECKSUM = 8
     PLAIN_SUFFIX = 3  # the length of `:2<tab>`
     PLAIN_BLOCK = 12  # the length of the fixed parts of a NATS header block: `NATS/1.0` and two line breaks
@@ -170,6 +171,20 @@ cdef bint is_plain_copy(
         return memcmp(suffix, b":2\t", PLAIN_SUFFIX) == 0 and not has_added_header(suffix, value)
     plain_checksum(checksum, subject, subject_length, value, value_length)
     return memcmp(found + PLAIN_MARK, checksum, PLAIN_CHECKSUM) == 0
+
+
+cdef bint is_any_plain_copy(
+    const uint8_t* subject, size_t subject_length, const uint8_t* value, size_t value_length, size_t block_size,
+) noexcept nogil:
+    cdef const char* name = b"\r\nLiftbridge-Copy-Of: "
+    cdef const uint8_t* mark
+    if block_size < PLAIN_MARK:
+        return False
+    mark = <const uint8_t*> memmem(value - block_size, block_size, name, PLAIN_MARK_NAME)
+    return (
+        mark != NULL and value - mark >= PLAIN_MARK
+        and is_plain_copy(mark, subject, subject_length, value, value_length, block_size)
+    )
 
 
 cdef bint has_added_header(const uint8_t* p, const uint8_t* end) noexcept nogil:

@@ -25,6 +25,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef PermittedRoutes permitted
     cdef readonly uint64_t denied  # the number of messages that `permit` has refused
     cdef public QuotaMeter meter
+    cdef public PublisherCounter counter  # None if the messages are not counted here
     cdef public int64_t credit  # the cost that the call may publish in its turn
     cdef int64_t request_cost
     cdef bint skips_windows  # see `ShareTable.admits`

@@ -10,7 +10,7 @@
 # - A permanent refusal rests on metadata that was current after the request had arrived.
 #
 # Uses: bytes, grpc, envelope, reasons, plain, request, read_cycle, stream, parts, batches, quota, routes, checks,
-# outgoing, lanes, responses, routing, through_nats
+# outgoing, lanes, responses, routing, through_nats, publishers
 
 cdef enum:
     MAX_CACHED = 1024  # how many names of denied or missing streams a call caches, and how many producers
@@ -75,11 +75,12 @@ cdef class PublishCall(InlineRequestHandler):
         self.permitted = permitted
 
     def inherit(self, PublishCall template not None) -> None:
-        """Reuse the cached permissions and the quota meter of `template`. Calls that share a meter must not wait
-        for a quota."""
+        """Reuse the cached permissions, the quota meter and the counter of `template`. Calls that share a meter must
+        not wait for a quota."""
         self.permit = template.permit
         self.permitted = template.permitted
         self.meter = template.meter
+        self.counter = template.counter
 
     def place_producer(self, list next_numbers not None) -> None:
         """Handle PRODUCER_UNPLACED. For each earlier partition count under which the producer has stored messages,
@@ -193,6 +194,8 @@ cdef class PublishCall(InlineRequestHandler):
         self.credit = 0
         if self.meter is not None:
             self.meter.end_batch()
+        if self.counter is not None:
+            self.counter.end_batch()
         if self.nats is not None:
             self.nats.flush()
         self.routing.flush()
@@ -297,6 +300,8 @@ cdef class PublishCall(InlineRequestHandler):
             route.quota_owner, request.size, max(request.append.events, 1u),
         ):
             return QUOTA_EXCEEDED
+        if self.counter is not None:
+            self.counter.add(route.stream_id, max(request.append.events, 1u), request.size)
         self.lane_awaited = False
         self.sent = route
         if not is_awaited and self.responses.batch is not None:
