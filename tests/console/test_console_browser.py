@@ -471,3 +471,27 @@ def test_the_login(window, shared, tmp_path):
         tab.tolerate(401)  # a poll may follow the logout
         page.get_by_role("button", name="Log out").click()
         page.get_by_label("Password").wait_for()
+
+
+@pytest.mark.parametrize("size", [NARROW, WIDE])
+def test_publishers_and_free_space_are_shown(tab, stubs, size):
+    name = create(stubs)
+    publish(stubs, name, b"x")
+    with tab.at(f"stream?name={name}&tab=readers", size) as page:
+        page.get_by_role("cell", name="grpc-python").wait_for()
+        page.get_by_text("0% from NATS, 100% through gRPC").wait_for()
+        assert page.evaluate("document.documentElement.scrollWidth") <= size[0], "it scrolls sideways"
+    with tab.at("cluster", size) as page:
+        page.get_by_text(re.compile(r"\d \wiB of [\d.]+ \wiB")).wait_for()
+
+
+def test_count_of_messages_omits_gaps_or_is_marked_as_a_bound(tab, shared, stubs):
+    erased, expiring = create(stubs), create(stubs)
+    for _ in range(3):
+        publish(stubs, erased, b"x")
+        publish(stubs, expiring, b"x", headers={"Nats-TTL": b"1h"})
+    with sync.connect(shared.address) as client:
+        client.cluster.delete_message(erased, 1)
+    for name, shown in ((erased, "2"), (expiring, "≤ 3")):
+        with tab.at(f"stream?name={name}") as page:
+            page.locator(".facts dd").first.filter(has_text=re.compile(f"^{shown}$")).wait_for()

@@ -12,7 +12,7 @@ from log_helpers import BATCH_HEADER, SEGMENT_HEADER, numbered, open_log, read_a
 from repair_helpers import spoil
 
 from liftbridge.log import counting
-from liftbridge.log.counting import count_messages
+from liftbridge.log.counting import count_messages, count_stored
 
 HOUR = 3600 * 10**9
 
@@ -26,6 +26,8 @@ def check(log):
     """Every range has the count that reading it would give."""
     offsets = readable(log)
     for offset in range(log.next_offset + 2):
+        stored, expected = count_stored(log, offset), sum(offset <= each for each in offsets)
+        assert stored.messages == expected if stored.is_exact else stored.messages >= expected
         for limit in range(offset, log.next_offset + 1):
             assert count_messages(log, offset, limit) == sum(offset <= each < limit for each in offsets)
 
@@ -38,6 +40,7 @@ def test_log_without_gaps_is_counted_without_reading_it(tmp_path, monkeypatch):
     assert count_messages(log, 0, 40) == 40
     assert count_messages(log, 7, 33) == 26
     assert count_messages(log, 40, 40) == 0
+    assert count_stored(log, 7) == (33, True)
     log.close()
     assert count_messages(log, 0, 40) == 40  # its segments are still known
 
@@ -50,6 +53,7 @@ def test_compacted_log_is_counted_exactly(tmp_path, seed):
         keyed(log, (b"%d" % random.randrange(4), b"%d" % n))
     compact(log)
     assert len(readable(log)) < 30
+    assert count_stored(log, 0) == (len(readable(log)), True)
     check(log)
     log.close()
 
@@ -60,6 +64,7 @@ def test_expired_messages_are_not_counted(tmp_path):
     log.writer.append(entries([Entry(None, b"old", expiry=now - HOUR), Entry(None, b"new")], now - 2 * HOUR))
     log.writer.append(entries([Entry(None, b"old", expiry=now - HOUR)], now - 2 * HOUR))
     assert readable(log) == [1]
+    assert count_stored(log, 0) == (3, False)
     check(log)
     log.close()
 

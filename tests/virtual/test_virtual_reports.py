@@ -137,6 +137,25 @@ async def test_subscriptions_on_all_servers_are_found(cluster):
 
 
 @scenario
+async def test_publishers_are_forgotten_and_the_disk_gets_a_trend(cluster):
+    await form_quiet(cluster, size=1)
+    await create("s1")
+    await send("s1", b"x")
+    assert len((await rpc("s1", "DescribeReaders", stream=STREAM)).publishers.publishers) == 1
+    assert not (await status("s1")).brokers[0].disk.HasField("trend")
+    await trio.sleep(11 * 60)
+    report = (await rpc("s1", "DescribeReaders", stream=STREAM)).publishers
+    assert (len(report.publishers), report.sources.grpc) == (0, 0)
+    disk = (await status("s1")).brokers[0].disk
+    assert (disk.HasField("trend"), disk.trend, disk.HasField("seconds_left")) == (True, 0, False)
+    cluster.disks["s1"].fill()
+    disk = (
+        (await poll(lambda: status("s1"), lambda found: not found.brokers[0].disk.free_bytes)).brokers[0].disk
+    )
+    assert (disk.HasField("seconds_left"), disk.seconds_left) == (True, 0)
+
+
+@scenario
 async def test_edit_warns_about_a_leader_that_does_not_subscribe(cluster):
     await form_quiet(cluster, {"clustering.session.timeout": "60s"})
     await create("s1", replicationFactor=3)

@@ -197,7 +197,7 @@ async def _purge_plan(client: lc.Client, given: ActionArguments, *, dry_run: boo
 
 async def _purge(client: lc.Client, given: ActionArguments) -> Document:
     found = await _purge_plan(client, given, dry_run=False)
-    return {"done": f"{found['removed']:,} messages of {given.text('name')} are removed", **found}
+    return {"done": f"Up to {found['removed']:,} messages of {given.text('name')} are removed", **found}
 
 
 def _erase_key_command(given: ActionArguments) -> CommandLine:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import heapq
 from collections.abc import Sequence
 
+from liftbridge.admin.disk_space import fills_soon, full_in_text, trend_text
 from liftbridge.admin.health import HealthFinding
-from liftbridge.client import BrokerState, BrokerStatus
+from liftbridge.client import BrokerState, BrokerStatus, DiskSpace
 from liftbridge.console.findings import finding_document, level_of
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import milliseconds
@@ -79,6 +80,7 @@ def _totals(snapshot: ClusterSnapshot) -> dict[str, object]:
     ):
         known = [value for value in values if value is not None]
         sums[name] = None if rows and not known else sum(known)
+    sums["messages_exact"] = all(row.messages_exact for row in rows if row.messages is not None)
     return {"streams": len(rows), "partitions": sum(row.partitions for row in rows), **sums}
 
 
@@ -108,6 +110,16 @@ def _is_silent(broker: BrokerStatus) -> bool:
     return broker.state is BrokerState.ACTIVE and any(each.cause == SILENT_CAUSE for each in broker.problems)
 
 
+def _space_document(disk: DiskSpace) -> dict[str, object]:
+    return {
+        "free": disk.free_bytes,
+        "total": disk.total_bytes,
+        "trend": trend_text(disk),
+        "full": full_in_text(disk),
+        "urgent": fills_soon(disk) or disk.seconds_left == 0,
+    }
+
+
 def _server_document(broker: BrokerStatus) -> dict[str, object]:
     return {
         "id": broker.id,
@@ -122,6 +134,7 @@ def _server_document(broker: BrokerStatus) -> dict[str, object]:
         "version": broker.version or None,
         "stored": broker.stored_bytes,
         "checked": broker.checked_bytes,
+        "space": broker.disk and _space_document(broker.disk),
         "hindrance": broker.hindrance or None,
         "problems": [
             {

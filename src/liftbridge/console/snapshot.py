@@ -14,6 +14,7 @@ from typing import Any
 import anyio
 
 from liftbridge import client as lc
+from liftbridge.admin.streams.contents import messages_of, sum_messages
 from liftbridge.client import (
     ClusterStatus,
     Metadata,
@@ -65,6 +66,8 @@ class StreamSummary:
     settings: StreamSettings | None
     mirror: MirrorInfo | None = None
     mirror_lag: int | None = None
+    messages_exact: bool = True
+    """False if `messages` is an upper bound."""
 
     @property
     def known_rate_in(self) -> float | None:
@@ -203,13 +206,15 @@ def summary_of(
     ]
     outs = [out for each in contents if (out := each.messages_out) is not None]
     newest = [each.newest_time or each.last_received for each in contents]
+    total = sum_messages(messages_of(each, each.stored) for each in contents)
     return StreamSummary(
         name=info.name,
         subject=", ".join(info.subjects),
         created=info.creation_timestamp,
         internal=info.name in RESERVED_NAMES,
         partitions=len(partitions),
-        messages=_sum(each.stored for each in contents),
+        messages=total.messages,
+        messages_exact=total.messages_exact,
         size=_sum(each.size_bytes for each in contents),
         rate_in=sum(rates.get((info.name, partition.id), 0.0) for partition in partitions),
         rate_out=sum(outs) if outs else None,

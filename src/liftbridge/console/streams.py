@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Any
 
 from liftbridge import client as lc
-from liftbridge.admin.streams.contents import partition_of, problem_document
+from liftbridge.admin.streams.contents import messages_of, partition_of, problem_document
 from liftbridge.admin.streams.partition_fields import FIELDS, PartitionTableColumn
 from liftbridge.admin.streams.readers import publisher_name, sources_text, summary_of
 from liftbridge.client import PartitionInfo, StreamDescription, StreamPublisher, StreamSettings
@@ -47,6 +47,7 @@ def row_document(row: StreamSummary) -> dict[str, object]:
         "keyed": bool(row.settings and row.settings.keyed),
         "partitions": row.partitions,
         "messages": row.messages,
+        "messages_exact": row.messages_exact,
         "size": row.size,
         "in": row.known_rate_in,
         "out": row.rate_out,
@@ -184,7 +185,7 @@ def _partition_document(snapshot: ClusterSnapshot, name: str, partition: Partiti
         "readonly": partition.readonly,
         "first": contents.first_offset if told else None,
         "next": contents.next_offset if told else partition.newest_offset + 1,
-        "messages": contents.stored,
+        **messages_of(contents, contents.stored)._asdict(),
         "cells": [field.get(shown) for field in _columns(snapshot, name)],
         "in": snapshot.rates.get(key, 0.0),
         "newest": milliseconds(contents.newest_time or contents.last_received),

@@ -3,9 +3,14 @@
 Each segment's summary stores its record count, so a segment without offset gaps need not be read. If
 compaction or expiry has left gaps, the part of the segment within the range is read. Once `MAX_BYTES` have
 been read, the remaining counts are estimated from the summaries.
+
+`count_stored` reads nothing, so that it can be polled for all partitions. It gives an upper bound where
+`count_messages` would read.
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from liftbridge._log import ATTRIBUTE_EXPIRY, CorruptBatchError
 from liftbridge.log.errors import LogError
@@ -15,6 +20,34 @@ from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 
 MAX_BYTES = 4 << 20
 READ_BYTES = 1 << 18
+
+
+class MessageCount(NamedTuple):
+    """A number of messages. Unless it `is_exact`, there are at most so many."""
+
+    messages: int
+    is_exact: bool
+
+
+def count_stored(log: Log, offset: int) -> MessageCount:
+    """Count the messages from `offset` on, including erased ones that are still in the files."""
+    messages = 0
+    is_exact = not log.holes
+    for segment in _segments_of(log):
+        summary = segment.summary
+        span = segment.next_offset - segment.base_offset
+        included = min(span, segment.next_offset - offset)
+        if included > 0 and summary.count:
+            messages += min(summary.count, included)
+            has_unknown_gaps = included < span and summary.count < span
+            if has_unknown_gaps or segment.damaged or summary.attributes & ATTRIBUTE_EXPIRY:
+                is_exact = False
+    return MessageCount(messages, is_exact)
+
+
+def _segments_of(log: Log) -> tuple[SealedSegment, ...]:
+    segments = log.segments
+    return (*segments.sealed, SealedSegment.of(segments.active, PassThroughCodecFactory()))
 
 
 def count_messages(log: Log, offset: int, limit: int) -> int | None:
@@ -33,8 +66,7 @@ class _MessageCounter:
 
     def run(self, offset: int) -> int:
         count = 0
-        segments = self._log.segments
-        for each in (*segments.sealed, SealedSegment.of(segments.active, PassThroughCodecFactory())):
+        for each in _segments_of(self._log):
             first = max(offset, each.base_offset)
             end = min(self._limit, each.next_offset)
             if first < end:

@@ -154,6 +154,20 @@ def test_metrics_of_too_many_partitions_are_summed(server):
     assert found["liftbridge_messages_received_total{}"] == 1
 
 
+@pytest.mark.parametrize("settings", [{"http.metrics.max.partitions": 1}])
+def test_largest_streams_have_a_size_also_while_paused(server):
+    api = server.api()
+    create(api, "small")
+    create(api, "orders", partitions=2)
+    for partition in (0, 1):
+        publish(api, "orders", os.urandom(10_000), partition=partition)
+    api.PauseStream(api_pb2.PauseStreamRequest(name="orders"), timeout=TIMEOUT)
+    found = metrics(server)
+    assert 20_000 < found["liftbridge_stream_size_bytes{stream=orders}"] < 21_000
+    assert "liftbridge_stream_size_bytes{stream=small}" not in found
+    assert found["liftbridge_series_omitted{kind=stream}"] >= 1
+
+
 def received(server: Server, labels: str = "{partition=0,stream=orders}") -> tuple[float, float]:
     """The numbers of received messages: of one partition, and of all."""
     found = metrics(server)

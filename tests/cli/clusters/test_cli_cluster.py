@@ -58,6 +58,8 @@ def test_brokers_lists_state_address_and_vote_of_each_server(three):
     assert sum(each["controller"] for each in documents) == 1
     rows = [line.split("\t") for line in cli(three[1], "cluster", "brokers").out.splitlines()]
     assert [row[:4] for row in rows] == [[f"s{n}", three[n].address, "-", "active"] for n in range(3)]
+    assert all(0 < each["disk"]["free_bytes"] <= each["disk"]["total_bytes"] for each in documents)
+    assert all(int(row[8]) > 0 for row in rows)
 
 
 def test_drain_says_that_the_majority_needs_the_server(tmp_path):

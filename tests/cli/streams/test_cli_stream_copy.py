@@ -33,6 +33,31 @@ def orders(client):
     return name
 
 
+def counts(server, name):
+    """The count of messages, whether it is exact, and the count of offsets, on which all commands agree."""
+    (partition,) = cli(server, "stream", "info", name, "--json").documents[0]["partitions"]
+    listed = cli(server, "stream", "list", "--json").documents
+    top = cli(server, "top", "--count", "1", "--interval", "0.01", "--json").documents
+    documents = [partition, *(each for each in (*listed, *top) if each["stream"] == name)]
+    (agreed,) = {(each["messages"], each["messages_exact"], each["offsets"]) for each in documents}
+    return agreed
+
+
+def test_messages_are_counted_without_the_gaps_between_them(shared, client):
+    client.create_stream(name := fresh())
+    with client.publisher(name) as publisher:
+        publisher.send_batch(Outgoing(b"%d" % each) for each in range(20))
+    cli(shared, "stream", "delete-message", name, *map(str, range(1, 19, 2)), "--yes")
+    assert counts(shared, name) == (11, True, 20)
+    cli(shared, "stream", "copy", name, copy := fresh())
+    assert counts(shared, copy) == (11, True, 20)
+    client.pause_stream(copy)
+    assert counts(shared, copy) == (11, True, 20)
+    client.cluster.purge_stream(name, before_offset=4)
+    count, is_exact, offsets = counts(shared, name)
+    assert (count, is_exact, offsets) in {(9, True, 16), (11, False, 16)}  # exact once the file is shortened
+
+
 def messages(client, name):
     with client.subscribe(name, all_partitions=True, start="earliest", stop="latest") as found:
         return sorted(

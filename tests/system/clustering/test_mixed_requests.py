@@ -49,6 +49,19 @@ def servers(request, tmp_path_factory):
         yield made
 
 
+def check_unknown_figures(cluster, name):
+    """What the released server cannot report is unknown, and not zero."""
+    readers = cluster.readers(name)
+    count = cluster.contents([name])[name, 0].messages
+    (reason,) = readers.publishers_incomplete
+    assert "too old" in reason
+    if name == "old-leads":
+        assert (readers.sources, count) == (None, None)
+    else:
+        assert count is not None
+    assert cluster.status().broker("s0").disk is None
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_commands_reach_a_leader_of_the_other_version(servers, name):
     leader, entry = (servers[0], servers[1]) if name == "old-leads" else (servers[1], servers[0])
@@ -67,6 +80,7 @@ def test_commands_reach_a_leader_of_the_other_version(servers, name):
         assert [each.removed for each in cluster.purge_stream(name, before_offset=1)] == [1]
         assert sorted(cluster.delete_message(name, 3).erased_on) == ["s0", "s1", "s2"]
         assert not any(broker.problems for broker in cluster.status().brokers)
+        check_unknown_figures(cluster, name)
 
         with client.consumer(name, streams=[name], start="earliest") as messages:
             assert next(messages).offset == 1

@@ -75,6 +75,11 @@ def test_recreated_stream_has_no_publishers_of_its_predecessor(three, client):
     assert (found.publishers, found.sources.nats_share) == ((), None)
 
 
+def test_every_server_reports_its_disk(client):
+    disks = [broker.disk for broker in client.cluster.status().brokers]
+    assert [0 < disk.free_bytes <= disk.total_bytes for disk in disks] == [True] * 3
+
+
 def test_share_is_unknown_without_the_leader(three):
     """This test comes last, because it stops a server."""
     name = create(three.any_api())
@@ -84,3 +89,4 @@ def test_share_is_unknown_without_the_leader(three):
         found = client.cluster.readers(name)
         assert found.sources is None
         assert found.publishers_incomplete[-1].startswith(f"the publishers on {leader.server_id}")
+        assert client.cluster.status().broker(leader.server_id).disk is None

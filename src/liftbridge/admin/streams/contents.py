@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from liftbridge.admin.deferred import anyio, lc
 from liftbridge.protocol.names import DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
@@ -28,6 +28,39 @@ MAX_CONCURRENT_REQUESTS = 16
 @cache
 def _no_leader() -> Problem:
     return lc.Problem("no_leader", "nobody leads it", "`liftbridge cluster status` shows the missing servers")
+
+
+class MessageTotal(NamedTuple):
+    """A number of messages, or None if it is unknown. Unless it is exact, there are at most so many.
+
+    The field names are JSON keys.
+    """
+
+    messages: int | None
+    messages_exact: bool
+
+    def __str__(self) -> str:
+        if self.messages is None:
+            return "unknown"
+        return str(self.messages) if self.messages_exact else f"at most {self.messages}"
+
+
+def messages_of(contents: PartitionContents | None, offsets: int | None) -> MessageTotal:
+    """Return the leader's count of a partition's messages, or else the number of offsets as a bound."""
+    if contents is None or contents.messages is None:
+        return MessageTotal(offsets, offsets == 0)
+    return MessageTotal(contents.messages, bool(contents.messages_exact))
+
+
+def sum_messages(totals: Iterable[MessageTotal]) -> MessageTotal:
+    messages = 0
+    is_exact = True
+    for total in totals:
+        if total.messages is None:
+            return total
+        messages += total.messages
+        is_exact &= total.messages_exact
+    return MessageTotal(messages, is_exact)
 
 
 @dataclass(frozen=True)
@@ -55,6 +88,10 @@ class PartitionSummary:
         if self.contents is None or self.stored is None:
             return None
         return self.contents.first_offset if self.stored else -1
+
+    @property
+    def total(self) -> MessageTotal:
+        return messages_of(self.contents, self.stored)
 
     @property
     def fails(self) -> bool:

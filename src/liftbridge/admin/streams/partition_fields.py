@@ -70,7 +70,9 @@ FIELDS = (
         "", "IN SYNC", lambda each: f"{len(each.info.isr)}/{len(each.info.replicas)}", "text", 4
     ),
     PartitionTableColumn("last_received", "LAST RECEIVED", lambda each: each.received, "time"),
-    PartitionTableColumn("messages", "OFFSETS", lambda each: each.stored, "number"),
+    PartitionTableColumn("offsets", "OFFSETS", lambda each: each.stored, "number"),
+    PartitionTableColumn("messages", "", lambda each: each.total.messages),
+    PartitionTableColumn("messages_exact", "", lambda each: each.total.messages_exact),
     PartitionTableColumn("state", "", lambda each: state_of([each])),
     PartitionTableColumn("problem", "", lambda each: each.problem and problem_document(each.problem)),
     PartitionTableColumn("", "PROBLEM", lambda each: problem_of([each]), "text", 11),

@@ -117,6 +117,8 @@ async def describe_cluster(
                 )
             entry.stored_bytes = health[broker.id].stored_bytes
             entry.checked_bytes = health[broker.id].checked_bytes
+            if health[broker.id].HasField("disk"):
+                entry.disk.CopyFrom(health[broker.id].disk)
             entry.notices.extend(health[broker.id].notices)
             entry.quotas.extend(health[broker.id].quotas)
         elif broker.id in silent and broker.alive:

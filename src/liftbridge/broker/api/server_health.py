@@ -21,6 +21,7 @@ from liftbridge.broker.api.stream_description import add_follower, add_partition
 from liftbridge.broker.api.stream_settings import settings_in_effect
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, metadata_problem
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
@@ -79,6 +80,7 @@ class ClusterHealthCollector:
         self._requests = services[ClusterService].cluster.requests
         self._confirmer = services[PartitionService].confirmer
         self._streams = services[PartitionService].streams
+        self._eraser = services[PartitionService].eraser
         self._scrubber = services[PartitionService].scrubber
         self._requests.serve(HEALTH, self._own_health)
         self._requests.serve(DESCRIBE, self._describe_own)
@@ -86,7 +88,11 @@ class ClusterHealthCollector:
     # -- this server
 
     async def _own_health(self, _: None) -> cluster_pb2.BrokerHealth:
-        health = cluster_pb2.BrokerHealth(version=__version__, notices=self._access.notices())
+        health = cluster_pb2.BrokerHealth(
+            version=__version__,
+            notices=self._access.notices(),
+            disk=self._services[StorageService].space.describe(),
+        )
         health.notices.extend(self._streams.zero_subject_warnings(self._state.streams.values()))
         health.notices.extend(self._streams.standbys.notices())
         health.quotas.extend(self._services[QuotaService].reached())
@@ -150,7 +156,10 @@ class ClusterHealthCollector:
                 # Read the oldest message only if the request names its streams. Doing so for every partition
                 # on the server would take too long.
                 await add_partition(
-                    entry, partition, reads=bool(request.streams) and not request.omit_oldest_time
+                    entry,
+                    partition,
+                    reads=bool(request.streams) and not request.omit_oldest_time,
+                    is_erasing=self._eraser.is_pending(partition),
                 )
                 if (problem := partition.worst_problem) is not None and len(response.problems) < MAX_LISTED:
                     self._add_problem(response.problems.add(), name, metadata.id, problem)

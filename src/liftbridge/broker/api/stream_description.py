@@ -19,14 +19,16 @@ UNKNOWN = -1
 
 
 async def add_partition(
-    entry: cluster_pb2.StreamDescription, partition: PartitionReplica, *, reads: bool
+    entry: cluster_pb2.StreamDescription, partition: PartitionReplica, *, reads: bool, is_erasing: bool
 ) -> None:
     """Add a locally led partition to the description of its stream.
 
     Unless `reads` is true, the log is not read, and the time of the oldest message is reported as unknown.
+    `is_erasing` is whether its files may still contain erased messages.
     """
     replica_log = partition.replica_log
     first, next_offset = replica_log.bounds or (UNKNOWN, UNKNOWN)
+    count = replica_log.message_count
     oldest, newest = await _times(replica_log, first, next_offset, reads=reads)
     entry.partitions.append(partition.metadata.id)
     entry.first.append(first)
@@ -36,6 +38,8 @@ async def add_partition(
     entry.bytes.append(replica_log.log.size_bytes if replica_log.is_open else UNKNOWN)
     entry.oldest_time.append(oldest)
     entry.newest_time.append(newest)
+    entry.messages.append(UNKNOWN if count is None else count.messages)
+    entry.messages_exact.append(count is not None and count.is_exact and not is_erasing)
     entry.erasures.append(partition.metadata.erasures.count)
     if partition.stream.mirror is not None:
         progress = None if partition.leader_role is None else partition.leader_role.mirror

@@ -7,6 +7,7 @@
 - `boot_marker.py` detects whether the machine may have lost power since the last run.
 - `clock.py` detects jumps of the machine's clock.
 - `free_space.py` refuses messages when the disk is almost full. `reserve.py` keeps room for the metadata.
+  `space_trend.py` estimates how long the disk will last.
 - `replica_files.py` finds and deletes the files of partition replicas.
 - `manifest.py` opens the record of what those files must contain.
 - `revision.py` detects a directory that was restored from an outdated copy.

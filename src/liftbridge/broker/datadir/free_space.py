@@ -27,10 +27,13 @@ from pathlib import Path
 import trio
 
 from liftbridge.broker.datadir.reserve import fill, is_short
+from liftbridge.broker.datadir.space_trend import FreeSpaceHistory
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.broker.periodic import next_check
 from liftbridge.native._wire import StoredBytesCounter
+from liftbridge.proto import cluster_pb2
 from liftbridge.util.durable_files import sync_file
+from liftbridge.util.quantities import INT64_MAX
 
 INTERVAL_SECONDS = 1.0
 # The size of a trial write. It is a little larger than a batch of messages.
@@ -64,6 +67,8 @@ class DiskSpaceMonitor(StoredBytesCounter):
             min_free = min(DEFAULT_FLOOR_BYTES, status.f_blocks * status.f_frsize // DEFAULT_FLOOR_PART)
         self.min_free = min_free
         self.free = _free(status)
+        self._total = status.f_blocks * status.f_frsize
+        self._history = FreeSpaceHistory()
         self.problem: PartitionHealthProblem | None = None
         self._enough = min_free + min_free // 10
         self._step = min(STEP_BYTES, min_free // 16)
@@ -88,7 +93,26 @@ class DiskSpaceMonitor(StoredBytesCounter):
             return
         self._error = ""
         self.free = _free(status)
+        self._total = status.f_blocks * status.f_frsize
         self._judge()
+
+    def describe(self) -> cluster_pb2.DiskSpace | None:
+        """Return the free space and its trend, or None while the file system cannot be queried."""
+        if self._error:
+            return None
+        disk = cluster_pb2.DiskSpace(
+            free_bytes=min(self.free, INT64_MAX),  # some network file systems report no limit this way
+            total_bytes=min(self._total, INT64_MAX),
+            min_free_bytes=self.min_free,
+        )
+        if (trend := self._history.trend(self.min_free)) is not None:
+            disk.trend = trend.rate
+            disk.trend_seconds = round(trend.seconds)
+            if trend.seconds_left is not None:
+                disk.seconds_left = min(round(trend.seconds_left), INT64_MAX)
+        if self.low:
+            disk.seconds_left = 0
+        return disk
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Check the free space until cancelled, and keep the reserve filled (`reserve.py`)."""
@@ -99,6 +123,7 @@ class DiskSpaceMonitor(StoredBytesCounter):
                     await trio.to_thread.run_sync(fill, self._path)
             await trio.sleep_until(next_check(INTERVAL_SECONDS))
             self.look()
+            self._history.record(trio.current_time(), self.free)
 
     def _judge(self) -> None:
         if not self.low and self.free < self.min_free:

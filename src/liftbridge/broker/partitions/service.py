@@ -321,6 +321,7 @@ class PartitionService(BaseServerService):
         )
         self._add_copies(metrics)
         self._add_messages(metrics, partitions)
+        self._add_sizes(metrics, partitions)
         self._add_checks(metrics)
 
     def _add_copies(self, metrics: MetricFamilies) -> None:
@@ -362,6 +363,17 @@ class PartitionService(BaseServerService):
         for name, kind, text, _ in _PARTITION_METRICS:
             if name in sums:
                 metrics.add(kind, name, f"{text} All partitions together.", sums[name])
+
+    def _add_sizes(self, metrics: MetricFamilies, partitions: Sequence[PartitionReplica]) -> None:
+        """Add the size of each stream, or of the largest ones if there are too many."""
+        sizes: Counter[str] = Counter()
+        for partition in partitions:
+            sizes[partition.stream.name] += partition.replica_log.size_bytes
+        family = metrics.gauge("stream_size_bytes", "Bytes of a stream's messages on this server's disk.")
+        largest = sizes.most_common(self._max_listed)
+        for name, size in largest:
+            family.add(size, stream=name)
+        metrics.omitted.add(len(sizes) - len(largest), kind="stream")
 
     def _add_checks(self, metrics: MetricFamilies) -> None:
         """Add the metrics of the scrubber."""

@@ -14,8 +14,9 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import anyio, lc
+from liftbridge.admin.disk_space import fills_soon, full_in_text, trend_text
 from liftbridge.admin.errors import CommandError, ExitStatus
-from liftbridge.admin.formatting import plain
+from liftbridge.admin.formatting import plain, size_text
 from liftbridge.admin.health import findings_of, problems_of, reasons, states_of
 from liftbridge.admin.streams.contents import problem_document
 from liftbridge.admin.upgrade import describe_versions, upgrade_document
@@ -25,7 +26,7 @@ from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
 if TYPE_CHECKING:
-    from liftbridge.client import BrokerStatus, ClusterStatus
+    from liftbridge.client import BrokerStatus, ClusterStatus, DiskSpace
 
 
 POLL_INTERVAL = 0.5
@@ -61,11 +62,19 @@ async def brokers(options: argparse.Namespace, client: lc.Client, output: Comman
             broker.leaders,
             "decides" if broker.controller else "votes" if broker.votes else "follows",
             broker.feature_level,
+            *_disk_cells(broker.disk, terminal=output.terminal),
         )
         for broker in found
     ]
     headings = ("SERVER", "ADDRESS", "ZONE", "STATE", "PARTITIONS", "LEADS", "METADATA", "LEVEL")
-    output.table(headings, rows)
+    output.table((*headings, "FREE", "TREND", "FULL"), rows)
+
+
+def _disk_cells(disk: DiskSpace | None, *, terminal: bool) -> tuple[object, ...]:
+    if disk is None:
+        return "unknown", "unknown", "-"
+    free = size_text(disk.free_bytes) if terminal else disk.free_bytes
+    return free, trend_text(disk), full_in_text(disk) or "-"
 
 
 def _broker_document(broker: BrokerStatus) -> dict[str, object]:
@@ -88,6 +97,7 @@ def _broker_document(broker: BrokerStatus) -> dict[str, object]:
         "quotas": [asdict(each) for each in broker.quotas],
         "stored_bytes": broker.stored_bytes,
         "checked_bytes": broker.checked_bytes,
+        "disk": broker.disk and asdict(broker.disk),
     }
 
 
@@ -153,6 +163,12 @@ def _show(output: CommandOutput, found: ClusterStatus, wrong: Sequence[str]) -> 
     checked = sum(broker.checked_bytes for broker in found.brokers)
     if checked < stored:
         output.line(f"The check of the stored messages is at {100 * checked // stored}%.")
+    for broker in found.brokers:
+        if (disk := broker.disk) is not None and fills_soon(disk):
+            output.line(
+                f"The disk of {plain(broker.id)} will be full {full_in_text(disk)}: "
+                f"{size_text(disk.free_bytes)} free, {trend_text(disk)}. Add space or shorten the retention."
+            )
     for finding in findings_of(found):
         for text in finding.lines:
             output.line(text)

@@ -22,6 +22,7 @@ from liftbridge.admin.streams.contents import (
     partitions_of,
     problem_of,
     state_of,
+    sum_messages,
 )
 from liftbridge.admin.values import seconds
 from liftbridge.cli.common.output import CommandOutput, note
@@ -46,13 +47,15 @@ class StreamTableRow(NamedTuple):
 
     stream: str
     partitions: int
-    messages: int | None
+    offsets: int | None
     """The number of stored offsets, or None if it is unknown."""
     rate: float
     state: str
     last_received: int
     """The time at which the last message arrived, or 0 if none has."""
     problem: str | None
+    messages: int | None
+    messages_exact: bool
 
 
 def parser() -> argparse.ArgumentParser:
@@ -144,6 +147,7 @@ def _row(
         state_of(partitions),
         max((partition.received for partition in partitions), default=0),
         problem_of(partitions) or None,
+        *sum_messages(partition.total for partition in partitions),
     )
 
 
@@ -151,7 +155,7 @@ def _order(word: str) -> Callable[[StreamTableRow], Any]:
     if word == "rate":
         return lambda row: (-row.rate, row.stream)
     if word == "offsets":
-        return lambda row: (-(row.messages or 0), row.stream)
+        return lambda row: (-(row.offsets or 0), row.stream)
     return lambda row: row.stream
 
 
@@ -159,7 +163,7 @@ def _cells(row: StreamTableRow) -> tuple[object, ...]:
     rate = rate_text(row.rate)
     received = time_as_text(row.last_received)
     problem = row.problem or "-"
-    return row.stream, row.partitions, count_cell(row.messages), rate, row.state, received, problem
+    return row.stream, row.partitions, count_cell(row.offsets), rate, row.state, received, problem
 
 
 async def _print(output: CommandOutput, rows: list[StreamTableRow]) -> None:

@@ -11,7 +11,13 @@ from collections.abc import Sequence
 
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.formatting import more_subjects, plain, size_text
-from liftbridge.admin.streams.contents import PartitionSummary, describe_stream, partitions_of, query_leaders
+from liftbridge.admin.streams.contents import (
+    PartitionSummary,
+    describe_stream,
+    partitions_of,
+    query_leaders,
+    sum_messages,
+)
 from liftbridge.admin.streams.partition_fields import partition_document, partition_table
 from liftbridge.admin.streams.readers import find_readers, readers_document
 from liftbridge.cli.common.output import CommandOutput
@@ -55,7 +61,10 @@ async def show(options: argparse.Namespace, client: lc.Client, output: CommandOu
     output.line(f"created  {time_as_text(info.creation_timestamp)}\n")
     output.table(*partition_table(partitions, terminal=output.terminal))
     remark = " (one replica)" if output.terminal and size is not None else ""
-    output.line(f"\nsize     {'unknown' if size is None else size_text(size)}{remark}\n")
+    output.line(f"\nsize     {'unknown' if size is None else size_text(size)}{remark}")
+    if output.terminal:
+        output.line(f"messages {sum_messages(each.total for each in partitions)}")
+    output.line("")
     if settings is None:
         output.line("settings unknown: no leader has reported them")
     else:

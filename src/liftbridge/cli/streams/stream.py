@@ -23,6 +23,7 @@ from liftbridge.admin.streams.contents import (
     partitions_of,
     problem_of,
     state_of,
+    sum_messages,
 )
 from liftbridge.admin.values import subject_list
 from liftbridge.cli.common.output import CommandOutput
@@ -193,13 +194,16 @@ async def _list(options: argparse.Namespace, client: lc.Client, output: CommandO
         (info for info in found if options.all or info.name not in RESERVED_NAMES), key=lambda info: info.name
     )
     contents = await fetch_contents(client)
-    documents = [_document(info, partitions_of(info, contents)) for info in streams]
-    for info, document in zip(streams, documents, strict=True):
-        output.document(document | more_subjects(info.subjects))
-        document["subject"] = ",".join(info.subjects)
+    documents = []
+    for info in streams:
+        partitions = partitions_of(info, contents)
+        document = _document(info, partitions)
+        total = sum_messages(each.total for each in partitions)
+        output.document(document | total._asdict() | more_subjects(info.subjects))
+        documents.append(document | {"subject": ",".join(info.subjects)})
     headings = ("STREAM", "SUBJECT", "PARTITIONS", "OFFSETS", "STATE", "CREATED", "PROBLEM")
     texts: dict[str, Callable[[Any], object]] = {
-        "messages": count_cell,
+        "offsets": count_cell,
         "created": time_as_text,
         "problem": lambda text: text or "-",
     }
@@ -208,12 +212,12 @@ async def _list(options: argparse.Namespace, client: lc.Client, output: CommandO
 
 
 def _document(info: lc.StreamInfo, partitions: list[PartitionSummary]) -> dict[str, Any]:
-    """Convert a stream to its JSON object in `stream list`. The table's columns follow the same order."""
+    """Return the values of a stream in `stream list` by their JSON keys, in the order of the columns."""
     return {
         "stream": info.name,
         "subject": info.subject,
         "partitions": len(partitions),
-        "messages": offset_count(partitions),
+        "offsets": offset_count(partitions),
         "state": state_of(partitions),
         "created": info.creation_timestamp,
         "problem": problem_of(partitions) or None,

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from liftbridge.client._cluster.backups import ClusterBackupMixin
@@ -76,6 +76,23 @@ class ReachedQuota:
 
 
 @dataclass(frozen=True, slots=True)
+class DiskSpace:
+    """The space on the file system of a server's data directory."""
+
+    free_bytes: int
+    total_bytes: int
+    min_free_bytes: int
+    """The setting `streams.disk.min.free`, below which messages are refused."""
+    trend: float | None
+    """The change of `free_bytes` per second, without the steps of retention. It is usually None for ten
+    minutes after a start of the server or a large deletion."""
+    trend_seconds: int
+    """The period over which `trend` was measured."""
+    seconds_left: int | None
+    """The time until messages are refused if the trend continues, or None unless the disk is filling."""
+
+
+@dataclass(frozen=True, slots=True)
 class BrokerStatus:
     """The status of a server."""
 
@@ -111,6 +128,8 @@ class BrokerStatus:
     """The clients and streams that exceeded a quota in the last ten seconds, at most 20 of each kind."""
     machine: str = ""
     """The same for all servers on one machine; empty if it is unknown."""
+    disk: DiskSpace | None = field(default=None, compare=False)
+    """The free space, or None if the server does not respond or is too old. Comparisons ignore it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -385,6 +404,7 @@ def _status_of(found: Any) -> ClusterStatus:
             state=_STATES.get(broker.state, BrokerState.UNKNOWN),
             problems=problems_of(broker),
             quotas=tuple(dataclass_of(ReachedQuota, each) for each in broker.quotas),
+            disk=_disk_of(broker.disk) if broker.HasField("disk") else None,
         )
         for broker in found.brokers
     )
@@ -408,6 +428,11 @@ def _status_of(found: Any) -> ClusterStatus:
         risks=risks,
         stuck_groups=stuck,
     )
+
+
+def _disk_of(disk: Any) -> DiskSpace:
+    absent = {name: None for name in ("trend", "seconds_left") if not disk.HasField(name)}
+    return dataclass_of(DiskSpace, disk, **absent)
 
 
 def _moves_of(response: Any) -> tuple[Move, ...]:

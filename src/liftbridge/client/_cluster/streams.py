@@ -102,10 +102,17 @@ class PartitionContents:
     count to detect erasures that they have missed."""
     mirror_state_time: int | None = None
     """For partition 0 of a mirror, when cursors and queues were last copied, in ns, or 0 if never."""
+    messages: int | None = None
+    """The number of stored messages. Servers before release 0.8.0 do not report it."""
+    messages_exact: bool | None = None
+    """False if `messages` is an upper bound, which may include expired, purged, erased or damaged ones."""
 
     @property
     def stored(self) -> int | None:
-        """The number of offsets from the oldest to the newest message, or None if they are unknown."""
+        """The number of offsets from the oldest to the newest message, or None if they are unknown.
+
+        Compaction, expiry and erasure leave offsets without a message, so `messages` may be lower.
+        """
         return None if self.next_offset < 0 else self.next_offset - self.first_offset
 
 

@@ -4,7 +4,7 @@ import { Moves } from "./change.js";
 import { Ask } from "./forms.js";
 import { bytes, whole } from "./format.js";
 import { html, useState } from "./lib.js";
-import { Finding, ServerState } from "./overview.js";
+import { Finding, FullIn, ServerState } from "./overview.js";
 import { Badge, Loaded } from "./ui.js";
 
 function question(asked) {
@@ -44,6 +44,8 @@ function Server({ server, onAsk, several }) {
       <div><dt>Address</dt><dd>${server.address || "–"}</dd></div>
       <div><dt>Leads</dt><dd>${whole(server.leaders)} of ${whole(server.replicas)}</dd></div>
       <div><dt>On disk</dt><dd>${bytes(server.disk)}</dd></div>
+      <div><dt>Free</dt><dd>${server.space ? `${bytes(server.space.free)} of ${bytes(server.space.total)}` : "–"}</dd></div>
+      <div><dt>Trend of free space</dt><dd>${server.space?.trend || "–"}<${FullIn} space=${server.space} /></dd></div>
       <div><dt>Checked for damage</dt><dd>${server.stored ? `${Math.floor((100 * server.checked) / server.stored)}%` : "–"}</dd></div>
       <div><dt>Version</dt><dd>${server.version || "–"}</dd></div>
       ${server.rack && html`<div><dt>Zone</dt><dd>${server.rack}</dd></div>`}

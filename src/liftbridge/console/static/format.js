@@ -14,6 +14,11 @@ export function short(value) {
   return value == null ? DASH : value < 10000 ? WHOLE.format(Math.round(value)) : SHORT.format(value);
 }
 
+// Format the number of messages in a stream, a partition or a total, which may be only an upper bound.
+export function messageCount({ messages, messages_exact }) {
+  return messages && !messages_exact ? `≤ ${short(messages)}` : short(messages);
+}
+
 export function rate(value) {
   if (value == null) return DASH;
   if (value === 0) return "0";

@@ -67,7 +67,7 @@ export function PurgeStream({ row, session, onClose, onDone }) {
   return html`<${Change} title=${`Purge ${row.name}`} action="purge-stream" given=${given} session=${session} danger
     ready=${place === "all" || typed !== ""} button="Remove messages" ...${{ onClose, onDone }}
     plan=${({ removed }) => html`<p class="plan">${removed
-      ? html`<strong>${plural(removed, "message")}</strong> would be removed for good.`
+      ? html`Up to <strong>${plural(removed, "message")}</strong> would be removed for good.`
       : "There is nothing to remove."}</p>`}>
     <div class="fields">
       <${Field} label="What to remove"><${Select} value=${place} options=${places} onValue=${(next) => {
@@ -93,7 +93,7 @@ export function DeleteStream({ row, session, onClose, onDone }) {
   const [typed, setTyped] = useState("");
   return html`<${Change} title=${`Delete ${row.name}?`} action="delete-stream" given=${{ name: row.name }} danger
     session=${session} ready=${!session.changes || typed === row.name} button="Delete for good" onClose=${onClose} onDone=${onDone}>
-    <p>The stream and ${row.messages == null ? "all its messages" : `its ${whole(row.messages)} messages`} are deleted,
+    <p>The stream and ${row.messages_exact ? `its ${whole(row.messages)} messages` : "all its messages"} are deleted,
       and so are the positions of groups in it. This cannot be undone.</p>
     ${session.changes && html`<${Field} label=${`Type ${row.name} to confirm`}>
       <${Input} value=${typed} onValue=${setTyped} autofocus /></${Field}>`}

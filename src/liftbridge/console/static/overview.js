@@ -1,7 +1,7 @@
 // The overview page: the cluster's health, and each problem with its duration and advice.
 import { path, useData } from "./api.js";
 import { Traffic } from "./chart.js";
-import { bytes, duration, plural, rate, short, whole } from "./format.js";
+import { bytes, duration, messageCount, plural, rate, whole } from "./format.js";
 import { html } from "./lib.js";
 import { link } from "./route.js";
 import { Ago, Badge, Card, Command, Empty, Icon, Loaded, Loading } from "./ui.js";
@@ -61,12 +61,16 @@ export function ServerState({ server }) {
   return html`<${Badge} level=${level}>${STATE_WORDS[server.state] || server.state}</${Badge}>`;
 }
 
+export function FullIn({ space }) {
+  return space?.full && html`<small class="under ${space.urgent ? "wrong" : ""}">full ${space.full}</small>`;
+}
+
 function Servers({ servers }) {
   const most = Math.max(1, ...servers.map((server) => server.leaders));
   return html`<${Card} title="Servers" flush aside=${html`<a href=${link("cluster")}>Manage</a>`}>
     <table>
       <thead><tr><th>Server</th><th>State</th><th class="wide">Leads</th><th class="number medium">On disk</th>
-        <th class="medium">Version</th></tr></thead>
+        <th class="number">Free</th><th class="medium">Version</th></tr></thead>
       <tbody>${servers.map((server) => html`<tr key=${server.id}>
         <td><strong>${server.id}</strong>${server.controller && html` <${Badge}>controller</${Badge}>`}
           <small class="under">${server.address}</small></td>
@@ -74,6 +78,7 @@ function Servers({ servers }) {
         <td class="wide"><span class="bar"><meter min="0" max=${most} value=${server.leaders}
           aria-label="Share of the leaderships"></meter>${whole(server.leaders)} of ${whole(server.replicas)}</span></td>
         <td class="number medium">${bytes(server.disk)}</td>
+        <td class="number">${bytes(server.space?.free)}<${FullIn} space=${server.space} /></td>
         <td class="medium">${server.version || "–"}</td>
       </tr>`)}</tbody>
     </table>
@@ -92,7 +97,7 @@ function Busiest({ rows, partial }) {
           <tbody>${rows.map((row) => html`<tr key=${row.name}>
             <td><a href=${link("stream", { name: row.name })}>${row.name}</a></td>
             <td class="number">${rate(row.in)}</td>
-            <td class="number wide">${short(row.messages)}</td>
+            <td class="number wide">${messageCount(row)}</td>
             <td class="number"><${Ago} at=${row.newest} /></td>
           </tr>`)}</tbody>
         </table>`}
@@ -110,7 +115,7 @@ export function Overview() {
     <dl class="tiles">
       <${Tile} name="Messages in" value=${rate(data.totals.in)} unit="/ s" />
       <${Tile} name="Messages out" value=${rate(data.totals.out)} unit="/ s" />
-      <${Tile} name="Stored" value=${short(data.totals.messages)} unit="messages" />
+      <${Tile} name="Stored" value=${messageCount(data.totals)} unit="messages" />
       <${Tile} name="On disk (one replica)" value=${bytes(data.totals.size)} />
     </dl>
     <${Traffic} data=${data.traffic} />

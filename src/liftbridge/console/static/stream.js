@@ -2,7 +2,7 @@
 import { path, useData } from "./api.js";
 import { Traffic } from "./chart.js";
 import { Ask, DeleteStream, EditStream, EraseKey, Publish, PurgeStream, SetNumber } from "./forms.js";
-import { ago, bytes, plural, rate, short, whole } from "./format.js";
+import { ago, bytes, messageCount, plural, rate, short, whole } from "./format.js";
 import { html, useState } from "./lib.js";
 import { Messages } from "./messages.js";
 import { Readers } from "./readers.js";
@@ -19,7 +19,7 @@ function Fact({ name, children }) {
 
 function Facts({ row }) {
   return html`<dl class="facts">
-    <${Fact} name="Messages">${short(row.messages)}</${Fact}>
+    <${Fact} name="Messages">${messageCount(row)}</${Fact}>
     <${Fact} name="Size (one replica)">${bytes(row.size)}</${Fact}>
     <${Fact} name="In / s">${rate(row.in)}</${Fact}>
     <${Fact} name="Out / s">${rate(row.out)}</${Fact}>
@@ -51,7 +51,7 @@ function Partition({ row, name, columns }) {
     <td class="name">${row.leader || (row.paused ? "–" : html`<span class="wrong">nobody</span>`)}</td>
     <td class="name replicas wide">${sync}</td>
     <td class="number medium">${row.messages ? `${whole(row.first)} – ${whole(row.next - 1)}` : "–"}</td>
-    <td class="number">${short(row.messages)}</td>
+    <td class="number">${messageCount(row)}</td>
     ${columns.map(({ title, kind }, i) => html`<td key=${title} class="number wide">${CELLS[kind](row.cells[i])}</td>`)}
     <td class="number">${rate(row.in)}</td>
     <td class="number medium"><${Ago} at=${row.newest} /></td>

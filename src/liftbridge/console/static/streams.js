@@ -1,7 +1,7 @@
 // The stream list. The server does the searching, sorting and pagination.
 import { path, useData } from "./api.js";
 import { CreateStream } from "./forms.js";
-import { bytes, plural, rate, short, whole } from "./format.js";
+import { bytes, messageCount, plural, rate, short, whole } from "./format.js";
 import { html, useState } from "./lib.js";
 import { go, link } from "./route.js";
 import { Ago, Badge, Empty, Icon, Loaded, Pager, Search, Sort } from "./ui.js";
@@ -28,7 +28,7 @@ function Row({ row }) {
     <td class="number wide">${whole(row.partitions)}</td>
     <td class="number">${rate(row.in)}</td>
     <td class="number medium">${rate(row.out)}</td>
-    <td class="number wide">${short(row.messages)}</td>
+    <td class="number wide">${messageCount(row)}</td>
     <td class="number">${bytes(row.size)}</td>
     <td class="number medium"><${Ago} at=${row.oldest} /></td>
     <td class="number wide"><${Ago} at=${row.newest} /></td>

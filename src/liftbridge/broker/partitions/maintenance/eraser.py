@@ -143,6 +143,12 @@ class LogEraser:
             return False, "it has not copied the leader's log up to the erased offsets yet"
         return not left, progress.hindrance if left and progress.attempted == erasures else ""
 
+    def is_pending(self, partition: PartitionReplica) -> bool:
+        """Whether the files of a partition may still contain erased messages."""
+        offsets = partition.metadata.erasures.offsets
+        progress = self._progress(partition)
+        return bool(offsets) and (progress is None or not progress.gone.issuperset(offsets))
+
     async def wait_changed(self) -> None:
         """Wait until an erasure attempt ends, or at most POLL_INTERVAL. The caller then checks `state`
         again."""

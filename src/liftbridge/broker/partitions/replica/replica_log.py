@@ -58,6 +58,7 @@ from liftbridge.log import (
     MasterKeyring,
     SharedLogResources,
 )
+from liftbridge.log.counting import MessageCount, count_stored
 from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, ReplicaProgress, copy_mark
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.util.containment import report_failure
@@ -129,6 +130,8 @@ class ReplicaLog(ReplicaProgress):
     # Slots save memory: instances with more than 30 attributes cannot use key-sharing dicts.
     __slots__ = (
         "_last_bounds",
+        "_last_count",
+        "_last_size",
         "_log",
         "_unconfirmed",
         "clean_before",
@@ -188,6 +191,8 @@ class ReplicaLog(ReplicaProgress):
         self.recorded: int | None = self.high_watermark
         self._log: Log | None = None
         self._last_bounds: tuple[int, int] | None = None
+        self._last_count: MessageCount | None = None
+        self._last_size = 0
         # The callbacks of `confirm`, with their leader epochs. None while no task serves them.
         self._unconfirmed: list[tuple[int, Callable[[bool], object]]] | None = None
 
@@ -222,6 +227,27 @@ class ReplicaLog(ReplicaProgress):
             return None
         start, next_offset = self._last_bounds
         return min(max(start, self.metadata.purged), next_offset), next_offset
+
+    @property
+    def message_count(self) -> MessageCount | None:
+        """The number of messages within `bounds`, or None if they are unknown."""
+        if self._log is not None:
+            return count_stored(self._log, self.start_offset)
+        if self._last_count is None or (bounds := self.bounds) is None or bounds == self._last_bounds:
+            return self._last_count
+        start, next_offset = bounds  # it was purged while it was closed
+        return MessageCount(min(self._last_count.messages, next_offset - start), start == next_offset)
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the log, or its last size if it is closed. 0 if it has not been opened yet."""
+        return self._last_size if self._log is None else self._log.size_bytes
+
+    def _remember_contents(self, source: ReplicaLog) -> None:
+        """Keep the offsets and amounts of `source`, to report them while no log is open."""
+        self._last_count = source.message_count
+        self._last_size = source.size_bytes
+        self._last_bounds = source.bounds
 
     @property
     def newest_offset(self) -> int:
@@ -369,7 +395,7 @@ class ReplicaLog(ReplicaProgress):
             await trio.to_thread.run_sync(self._log.close)
         await idle()
         self.record_commit(is_complete=False)
-        self._last_bounds = self.bounds
+        self._remember_contents(self)
         self._log = None
 
     async def close_log(self) -> None:
@@ -380,7 +406,7 @@ class ReplicaLog(ReplicaProgress):
     def continue_after(self, before: ReplicaLog) -> None:
         """Keep the offsets and message times of the `ReplicaLog` that this one replaces."""
         self.received = before.received
-        self._last_bounds = before.bounds
+        self._remember_contents(before)
 
     def release(self) -> None:
         """Release the log of a paused partition. Its offsets stay available."""
@@ -389,7 +415,7 @@ class ReplicaLog(ReplicaProgress):
                 self._log.maintenance.retention_due_ns(self.services.clock()),
                 self._log.maintenance.copies_due_ns(self.metadata.purged),
             )
-        self._last_bounds = self.bounds
+        self._remember_contents(self)
         self._log = None
 
     def on_messages_changed(self) -> None:
