@@ -76,6 +76,7 @@ METHODS = {
     "PublishAsync": ("stream_stream", "PublishRequest", "PublishResponse"),
     "PublishBatches": ("stream_stream", "PublishBatchRequest", "PublishBatchResponse"),
     "PublishToSubject": ("unary_unary", "PublishToSubjectRequest", "PublishToSubjectResponse"),
+    "Consume": ("stream_stream", "ConsumeRequest", "ConsumeResponse"),
     "Append": ("unary_unary", "AppendRequest", "PublishResponse"),
     "FetchKey": ("unary_unary", "FetchKeyRequest", "FetchKeyResponse"),
     "SetCursor": ("unary_unary", "SetCursorRequest", "SetCursorResponse"),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import queue
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +22,7 @@ from rounds import soak
 from servers import Servers, described, messages, until
 
 from liftbridge.client import AckPolicy, LiftbridgeError, sync
+from liftbridge.proto import api_pb2
 
 STAGES = ("midway", "upgraded", "finished")
 SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL}
@@ -133,6 +135,44 @@ class StubPublisher:
         self._running.result()
 
 
+class SlowStubMember:
+    """A member with the default settings and only the generated stubs, which uses each server in turn."""
+
+    def __init__(self, servers, stream):
+        self.handled = []  # the partition, the offset and the value of each record
+        self.seconds_per_record = 0.2
+        self._servers = servers
+        self._open = {"groupId": "slow", "consumerId": "only", "streams": [stream]}
+        self._over = threading.Event()
+        self._pool = ThreadPoolExecutor(1)
+        self._running = self._pool.submit(self._run)
+
+    def _run(self):
+        for server in itertools.cycle(self._servers.all):
+            if self._over.wait(0.1):
+                return
+            requests = queue.SimpleQueue()
+            requests.put(api_pb2.ConsumeRequest(open=self._open))
+            with contextlib.suppress(grpc.RpcError), self._servers.client(server) as api:
+                for response in api.Consume(iter(requests.get, None)):
+                    for record in response.records:
+                        self._over.wait(self.seconds_per_record)
+                        self.handled.append((response.partition, record.offset, record.value))
+                    if self._over.is_set():
+                        break
+                    requests.put(api_pb2.ConsumeRequest(commit=response.id))
+            requests.put(None)
+
+    def wait(self):
+        count = len(self.handled)
+        until(lambda: len(self.handled) >= count + 3, 120)  # a killed server's member may have to time out
+
+    def close(self):
+        self._over.set()
+        self._pool.shutdown()
+        self._running.result()
+
+
 def stop(servers, how):
     for server in servers:
         server.process.send_signal(SIGNALS[how])
@@ -237,3 +277,36 @@ def test_stub_publisher_continues_and_numbers_by_key_wait_for_the_finish(tmp_pat
     assert len(places) == sum(map(len, logs)), "a message is stored twice"
     assert publisher.acked.items() <= places.items()
     assert numbered == [[places[key][1] for key in KEYS]] * 3
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_stub_publisher_and_slow_member_lose_nothing_in_an_upgrade_and_its_rollback(tmp_path):
+    old = released.environment(released.LATEST)
+    servers = Servers(tmp_path, 3, {"cursors.stream.partitions": 1, "clustering.min.insync.replicas": 2})
+    for server in servers.all:
+        server.environment = old
+    with servers:
+        stream = create(servers.any_api(), partitions=PARTITIONS, replicationFactor=3)
+        servers.wait_in_sync("__cursors", 3)
+        with contextlib.closing(SlowStubMember(servers, stream)) as member:
+            with contextlib.closing(StubPublisher(servers, stream)) as publisher:
+                for environment, server in itertools.product(({}, old, {}), servers.all):
+                    publisher.wait()
+                    member.wait()
+                    servers.wait_in_sync("__cursors", 3)
+                    stop([server], "stop")
+                    start([server], environment)
+                Operator(servers[0]).FinishUpgrade()
+                publisher.wait()
+            logs = [read_all(servers.any_api(), stream, partition) for partition in range(PARTITIONS)]
+            stored = {(each.partition, each.offset, each.value) for log in logs for each in log}
+            assert len(member.handled) < len(stored), "the member has had no backlog"
+            member.seconds_per_record = 0
+            until(lambda: set(member.handled) == stored, 120)
+    assert {(*place, value) for value, place in publisher.acked.items()} <= stored
+    assert len({value for *_, value in stored}) == len(stored), "a message is stored twice"
+    first_handlings = list(dict.fromkeys(member.handled))
+    for partition in range(PARTITIONS):
+        offsets = [offset for number, offset, _ in first_handlings if number == partition]
+        assert offsets == sorted(offsets)
