@@ -118,6 +118,8 @@ async def test_missing_file_is_reported(cluster):
         assert status == expected and "because it is missing" in output and "--accept-loss" in output
     await start(cluster, "s1")
     await wait_log("s1", "cannot be replayed completely, because it is missing")
+    readiness = cluster.readiness("s1")
+    assert any("may lack their last acked messages" in problem for problem in readiness.problems)
 
 
 @scenario

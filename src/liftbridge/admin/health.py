@@ -48,7 +48,7 @@ _MIRROR_PROBLEMS = {
 }
 # `--wait` ignores these problems, because waiting does not resolve them. They report past events, or are
 # caused by high load, a wrong clock, or a bug, whose fix takes a rolling restart.
-_UNAWAITABLE_CAUSES = ("nats_gap", "ids_forgotten", "clock_skew", "task_failed")
+_UNAWAITABLE_CAUSES = ("nats_gap", "write_ahead_lost", "ids_forgotten", "clock_skew", "task_failed")
 
 
 @dataclass(frozen=True)

@@ -67,10 +67,12 @@ class WriteAheadLog:
 
     Attributes:
         is_allowed: returns whether the format of the data directory allows the file.
+        damage: why the file could not be replayed completely, or "".
     """
 
     def __init__(self, data_dir: Path, manifest: Manifest, capacity: int = 0) -> None:
         self.is_allowed: Callable[[], bool] = lambda: True
+        self.damage = ""
         self._data_dir = data_dir
         self._path = data_dir / WRITE_AHEAD_FILE
         self._manifest = manifest
@@ -229,6 +231,7 @@ class WriteAheadLog:
     def _read(self) -> WriteAheadContent:
         content = read_content(self._path, self._manifest.write_ahead_id)
         if content.damage:
+            self.damage = content.damage
             logger.error(
                 "%s cannot be replayed completely, because %s. If the machine has lost power, the logs may "
                 "lack their last messages. Other replicas supply those; without any, they are lost",

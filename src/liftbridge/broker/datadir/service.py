@@ -22,6 +22,8 @@ from liftbridge.log import GroupCommitFlusher, SharedLogResources, WriteAheadLog
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
+LOSS_SHOWN_SECONDS = 900.0  # as long as a gap in the messages from NATS
+
 logger = logging.getLogger("liftbridge")
 
 
@@ -40,6 +42,7 @@ class StorageService(BaseServerService):
         self.space = DiskSpaceMonitor(self._path, services.config.streams.disk_min_free)
         self._trials_began: list[float] = []
         self._write_error = ""
+        self._loss_shown_until = -math.inf
         self._last_trial = -math.inf, 0.0  # when the last trial with a sync ended, and its duration
 
     async def start(self) -> None:
@@ -52,6 +55,8 @@ class StorageService(BaseServerService):
         for role in (self.flusher, self.space):
             await self.tasks.start(role.run)
         self.power_lost = await trio.to_thread.run_sync(power_may_be_lost, self._path)
+        if self.power_lost and self.write_ahead.damage:
+            self._loss_shown_until = trio.current_time() + LOSS_SHOWN_SECONDS
 
     async def stop(self) -> None:
         await self._clear_write_ahead(self.write_ahead.close)
@@ -116,6 +121,17 @@ class StorageService(BaseServerService):
             yield ServerProblem("disk_full", self.space.problem.reason, self.space.problem.advice)
         elif self._write_error:
             yield ServerProblem("disk_failed", self._write_error, "check the disk")
+
+    def problems(self) -> Iterable[ServerProblem]:
+        # No manifest promises the last second of messages, so no partition can report their loss.
+        if trio.current_time() < self._loss_shown_until:
+            yield ServerProblem(
+                "write_ahead_lost",
+                "the machine has lost power, and the write-ahead log could not be replayed completely, "
+                f"because {self.write_ahead.damage}",
+                "partitions without another replica may lack their last acked messages, so publish those "
+                "again, and check the disk",
+            )
 
     def add_metrics(self, found: MetricFamilies) -> None:
         found.gauge("disk_free_bytes", "Bytes free on the disk of data.dir.", self.space.free)
