@@ -15,6 +15,7 @@ from calls import create, fresh, nullable, publish, publish_many, read_all
 from cli_support import cli
 from harness import Server
 from pages import Reader, blocks
+from rounds import soak
 from table_support import read
 from test_cli_backup import delete, position
 from test_object_backups import at, held, listed, values
@@ -87,8 +88,10 @@ def fetched(s3, folder):
     return [path for method, path in s3.requests if method == "GET" and f"/{folder}/" in path]
 
 
-@pytest.mark.parametrize("count", [8, pytest.param(365, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
-def test_one_day_needs_only_the_objects_of_that_day(shared, s3, archive, count):
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_one_day_needs_only_the_objects_of_that_day(shared, s3, archive):
+    count = soak(8, 365)
     midnights = archive.days(count)
     for day in (0, count // 2, count - 1):
         s3.reset()
