@@ -739,7 +739,7 @@ cdef class LogSegment:
         returned. Raises CorruptBatchError if the first record is damaged.
         """
         cdef window w
-        cdef record_list found
+        cdef record_list selected
         cdef frame_format form = frame_format_of(framing, False)
         cdef size_t total = 0, soft = max_bytes if max_bytes else 1
         cdef int64_t next_offset
@@ -766,20 +766,20 @@ cdef class LogSegment:
         if only is not None:
             only.reset()
             w.filter = &only.state
-        memset(&found, 0, sizeof(found))
+        memset(&selected, 0, sizeof(selected))
         try:
             with nogil:
                 rc = collect_forward(
                     &w, position, offset, limit, &form, soft, soft * HARD_LIMIT_FACTOR,
-                    &found, &total, &next_offset)
+                    &selected, &total, &next_offset)
             if rc < 0:
                 _raise_for(&w, self.path)
             if only is not None:
-                only._record_read(&found, next_offset, False)
-            return encode_frames(&found, &form), next_offset
+                only._record_read(&selected, next_offset, False)
+            return encode_frames(&selected, &form), next_offset
         finally:
             free(w.data)
-            free(found.refs)
+            free(selected.refs)
 
     cdef size_t _read_size(self, int64_t offset, int64_t limit, size_t most) noexcept:
         """Choose how many bytes to read at a time, so that no part of a large batch is copied from the file in vain."""
@@ -798,11 +798,11 @@ cdef frame_format frame_format_of(framing, bint reverse) except *:
     return frame_format(NULL, 0, framing, reverse)
 
 
-cdef bytes encode_frames(const record_list* found, const frame_format* form):
-    cdef bytes frames = PyBytes_FromStringAndSize(NULL, frames_size(found, form))
+cdef bytes encode_frames(const record_list* selected, const frame_format* form):
+    cdef bytes frames = PyBytes_FromStringAndSize(NULL, frames_size(selected, form))
     cdef uint8_t* out = <uint8_t*> PyBytes_AS_STRING(frames)
     with nogil:
-        frames_write(out, found, form)
+        frames_write(out, selected, form)
     return frames
 
 

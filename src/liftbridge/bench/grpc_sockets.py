@@ -109,7 +109,7 @@ def _relay(inner: socket.socket, secured: ssl.SSLSocket) -> None:
                 else:
                     events[direction.source] |= select.POLLIN
             poller = select.poll()
-            for each, mask in events.items():
-                poller.register(each, mask)
+            for watched, mask in events.items():
+                poller.register(watched, mask)
             if dict(poller.poll()).get(inner.fileno(), 0) & select.POLLHUP:
                 return

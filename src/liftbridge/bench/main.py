@@ -156,10 +156,10 @@ def _verdict(results: Sequence[report.WorkloadResult]) -> int:
 def _explain(error: BaseException) -> tuple[str | None, int]:
     """Return the message and exit status for an expected exception; None for a defect of this program."""
     # Prefer a BenchError, such as the exit of the server, because it explains why the calls failed.
-    found = [_reason(each) for each in sorted(leaves(error), key=lambda e: not isinstance(e, BenchError))]
-    if (STOPPED, 130) in found:
+    reasons = [_reason(each) for each in sorted(leaves(error), key=lambda e: not isinstance(e, BenchError))]
+    if (STOPPED, 130) in reasons:
         return STOPPED, 130
-    return next((each for each in found if each[0] is not None), found[0])
+    return next((each for each in reasons if each[0] is not None), reasons[0])
 
 
 def _reason(error: BaseException) -> tuple[str | None, int]:

@@ -68,7 +68,7 @@ async def _targets(options: argparse.Namespace, sync: str) -> AsyncIterator[list
         api = await stack.enter_async_context(streams.connect(server))
         if options.against:
             clusters = (jetstream_cluster(options, OTHERS[name] or sync, SERVERS) for name in options.against)
-            others = [await stack.enter_async_context(each) for each in clusters]
+            others = [await stack.enter_async_context(cluster) for cluster in clusters]
             yield [ReplicatedBenchmarkTarget(server, api, SERVERS), *others]
         else:
             yield [ReplicatedBenchmarkTarget(server, api, replicas) for replicas in REPLICAS]

@@ -60,7 +60,7 @@ def ratios(results: Sequence[WorkloadResult]) -> list[dict[str, object]]:
     first target's median divided by the other target's median.
     """
     comparisons: list[dict[str, object]] = []
-    for result in (each for each in results if "target" in each.settings):
+    for result in (result for result in results if "target" in result.settings):
         if result.settings["target"] == results[0].settings["target"]:
             first = result  # the results of each sync policy begin with this target
             continue
@@ -71,13 +71,13 @@ def ratios(results: Sequence[WorkloadResult]) -> list[dict[str, object]]:
 
 def _ratios(first: WorkloadResult, other: WorkloadResult) -> dict[str, float]:
     """Divide the median of `first` by that of `other`, for each figure that both results have."""
-    found = {}
+    ratios = {}
     for figure in first.figures:
         ours = first.summary(figure.key)
         theirs = other.summary(figure.key)
         if ours is not None and theirs is not None and theirs["median"]:
-            found[figure.key] = ours["median"] / theirs["median"]
-    return found
+            ratios[figure.key] = ours["median"] / theirs["median"]
+    return ratios
 
 
 def ratio_table(results: Sequence[WorkloadResult]) -> str:
@@ -86,9 +86,9 @@ def ratio_table(results: Sequence[WorkloadResult]) -> str:
     lines = []
     for compared in ratios(results):
         lines.append("{target} / {against}, sync {sync}, medians".format(**compared))
-        found = compared["ratios"]
-        assert isinstance(found, dict)
-        lines += [f"  {labels[key]:<32}{ratio:>14,.3f}" for key, ratio in found.items()]
+        by_figure = compared["ratios"]
+        assert isinstance(by_figure, dict)
+        lines += [f"  {labels[key]:<32}{ratio:>14,.3f}" for key, ratio in by_figure.items()]
     return "\n".join(lines)
 
 

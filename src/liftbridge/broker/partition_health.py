@@ -113,22 +113,22 @@ def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
 
 def cause_of(error: BaseException, otherwise: PartitionProblemCause) -> PartitionProblemCause:
     """Classify a log error by its chain of causes. Returns `otherwise` if none is recognized."""
-    for each in _with_causes(error):
-        if isinstance(each, MissingKeyError):
+    for cause in _with_causes(error):
+        if isinstance(cause, MissingKeyError):
             return PartitionProblemCause.KEY_MISSING
-        if isinstance(each, LogDamagedError | LogIdentityMismatchError | LogMissingError):
+        if isinstance(cause, LogDamagedError | LogIdentityMismatchError | LogMissingError):
             return PartitionProblemCause.LOG_DAMAGED
-        if isinstance(each, OSError) and each.errno in _BY_ERRNO:
-            return _BY_ERRNO[each.errno]
+        if isinstance(cause, OSError) and cause.errno in _BY_ERRNO:
+            return _BY_ERRNO[cause.errno]
     return otherwise
 
 
 def _lacks_inodes(error: BaseException) -> bool:
     """Whether a file could not be created because the file system has no more inodes."""
-    for each in _with_causes(error):
-        if isinstance(each, OSError) and isinstance(each.filename, (str, os.PathLike)):
+    for cause in _with_causes(error):
+        if isinstance(cause, OSError) and isinstance(cause.filename, (str, os.PathLike)):
             try:
-                status = os.statvfs(Path(each.filename).parent)
+                status = os.statvfs(Path(cause.filename).parent)
             except OSError:
                 return False
             return status.f_files > 0 and status.f_favail == 0

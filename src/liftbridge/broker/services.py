@@ -103,8 +103,8 @@ class BaseServerService:
         """Return the service's problems that affect the whole server, but do not make it unready."""
         return ()
 
-    def add_metrics(self, found: MetricFamilies) -> None:
-        """Add the service's metrics to `found`."""
+    def add_metrics(self, metrics: MetricFamilies) -> None:
+        """Add the service's own metrics to `metrics`."""
 
 
 AnyPart = TypeVar("AnyPart", bound=BaseServerService)
@@ -164,12 +164,12 @@ class ServiceRegistry:
 
     def lesser_problems(self) -> list[ServerProblem]:
         """Return the problems that do not make the server unready."""
-        found: list[ServerProblem] = []
+        problems: list[ServerProblem] = []
         for service in self:
             with contained("monitoring", type(service).__name__):
-                found.extend(service.problems())
+                problems.extend(service.problems())
         failures = self.failures.current()[:MAX_LISTED_FAILURES]
-        return found + [ServerProblem("task_failed", str(each), FAILURE_ADVICE) for each in failures]
+        return problems + [ServerProblem("task_failed", str(each), FAILURE_ADVICE) for each in failures]
 
     def _waiting(self) -> BaseServerService | None:
         """Return the first service that is waiting for something."""

@@ -45,9 +45,9 @@ else:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         names = import_module("liftbridge.client._names")
         # Importing `_names` adds this package's submodules to `globals()`, and `name` may be one of them.
-        found = globals()[name] if name in globals() else getattr(names, name)
-        globals()[name] = found
-        return found
+        value = globals()[name] if name in globals() else getattr(names, name)
+        globals()[name] = value
+        return value
 
     def __dir__() -> list[str]:
         return sorted({*__getattr__("__all__"), *globals()})

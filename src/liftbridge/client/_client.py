@@ -647,18 +647,20 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             keep_paused=keep_paused,
             for_copy=for_copy,
         )
-        found: Subscription
+        subscription: Subscription
         if all_partitions:
-            found = AllPartitionsSubscription(self._router, spec, self._options, on_gap, self.partition_watch)
+            subscription = AllPartitionsSubscription(
+                self._router, spec, self._options, on_gap, self.partition_watch
+            )
         elif partition is None:
-            found = DefaultPartitionSubscription(
+            subscription = DefaultPartitionSubscription(
                 self._router, spec, self._options, on_gap, self.partition_watch
             )
         else:
-            found = Subscription(self._router, spec, self._options, on_gap)
-        found._spans = reading_of(self._options)
-        found._on_caught_up = on_caught_up
-        return found
+            subscription = Subscription(self._router, spec, self._options, on_gap)
+        subscription._spans = reading_of(self._options)
+        subscription._on_caught_up = on_caught_up
+        return subscription
 
     async def latest(
         self,

@@ -327,10 +327,10 @@ def message_of(raw: bytes) -> Message:
 
 def message_from(m: api_pb2.Message) -> Message:
     """Convert a protobuf message. This runs for each message, so it avoids the slower constructors."""
-    found = m.headers
+    encoded_headers = m.headers
     headers = {}
-    for name in found:
-        headers[name] = found[name]
+    for name in encoded_headers:
+        headers[name] = encoded_headers[name]
     fields = m.offset, m.key, m.value, m.timestamp, m.stream, m.partition, m.subject, m.replySubject, headers
     return tuple.__new__(ContinuedMessage if m.continued else Message, fields)
 

@@ -63,8 +63,8 @@ def is_superseded(committed: Epochs, epoch: int, offset: int) -> bool:
     """
     if not committed or offset < committed[0][1] or epoch >= committed[-1][0]:
         return False
-    found, end = end_of_epoch(committed, epoch, offset)
-    return found != epoch or offset >= end
+    matching_epoch, end = end_of_epoch(committed, epoch, offset)
+    return matching_epoch != epoch or offset >= end
 
 
 def with_holes(stored: Epochs, hidden: Epochs, unrecorded: OffsetRanges, start_offset: int) -> Epochs:

@@ -84,9 +84,9 @@ class BoltDatabaseReader:
         start = number * self._page_size
         if number < 2 or start + _PAGE.size > len(self._data):
             raise BoltError(f"there is no page {number}")
-        found, _, _, further = _PAGE.unpack_from(self._data, start)
+        stored_number, _, _, further = _PAGE.unpack_from(self._data, start)
         end = start + (further + 1) * self._page_size
-        if found != number or end > len(self._data):
+        if stored_number != number or end > len(self._data):
             raise BoltError(f"page {number} is damaged")
         return _parse_page(self._data[start:end])
 
@@ -123,8 +123,8 @@ def _newest_meta(data: memoryview) -> tuple[int, int]:
     """Return the page size and the page of the root bucket."""
     first = _meta(data, 0)
     sizes = _PAGE_SIZES if first is None else (first[1],)
-    found = [first, *(_meta(data, size) for size in sizes)]
-    usable = [each for each in found if each is not None]
+    metas = [first, *(_meta(data, size) for size in sizes)]
+    usable = [each for each in metas if each is not None]
     if not usable:
         raise BoltError("the file is not a readable BoltDB database: it has no valid meta page")
     _, page_size, root = max(usable)

@@ -121,8 +121,8 @@ class DataDirectoryImporter:
             state = new_state(streams, newest.last[1], own, unfinished.cluster_id, self._config)
             self._files.prepare()
             jobs = [
-                self._job(state.streams[name], partition, found)
-                for (name, partition), found in copies.items()
+                self._job(state.streams[name], partition, sources)
+                for (name, partition), sources in copies.items()
             ]
             imported = self._copy_all(jobs, unfinished)
             imported.streams = len(streams.by_name)
@@ -177,9 +177,9 @@ class DataDirectoryImporter:
         missing = []
         for name, stream in streams.by_name.items():
             for partition in stream.partitions:
-                found = self._best(name, partition, sources)
-                copies[name, partition.id] = tuple(found)
-                if not found:
+                best = self._best(name, partition, sources)
+                copies[name, partition.id] = tuple(best)
+                if not best:
                     missing.append(f"{name}/{partition.id} (on {', '.join(partition.replicas)})")
         if missing and not self._skip_missing:
             raise DataImportError(

@@ -142,11 +142,11 @@ def is_usable(server_id: str) -> bool:
 
 def _settings(settings: original.OriginalSettings) -> StreamSettings:
     """Convert the settings that a stream had set explicitly. Negative values (no limit) become 0."""
-    found: dict[str, Any] = {
+    values: dict[str, Any] = {
         field.name: bool(number.value) if field.name in _FLAGS else max(0, number.value)
         for field, number in settings.ListFields()
     }
-    return StreamSettings(**found)
+    return StreamSettings(**values)
 
 
 def write_metadata(data: DataDirectory, state: ClusterState, cluster_id: uuid.UUID, node_id: int) -> None:

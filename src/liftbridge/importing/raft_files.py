@@ -175,16 +175,16 @@ class _MessagePackReader:
 
 def _newest_snapshot(directory: Path) -> tuple[int, int, bytes | None]:
     """Return index, term and state of the newest valid snapshot; 0, 0 and None without one."""
-    found = []
+    snapshots = []
     # Skip directories that end in .tmp, which hold unfinished snapshots.
     for path in directory.glob("*/meta.json"):
         if not path.parent.name.endswith(".tmp"):
             try:
                 meta = json.loads(path.read_bytes())
-                found.append((int(meta["Term"]), int(meta["Index"]), path.parent, meta))
+                snapshots.append((int(meta["Term"]), int(meta["Index"]), path.parent, meta))
             except (ValueError, KeyError, TypeError):
                 continue  # fall back to an older snapshot or the log; a gap is reported later
-    for term, index, path, meta in sorted(found, key=lambda each: each[:2], reverse=True):
+    for term, index, path, meta in sorted(snapshots, key=lambda each: each[:2], reverse=True):
         state = _read_state(path / "state.bin", meta)
         if state is not None:
             return index, term, state

@@ -107,15 +107,15 @@ class GoServerDataDirectory:
         directory = self.path / "streams" / name / str(partition)
         if not directory.is_dir():
             return []
-        found = sorted(
+        files = sorted(
             (int(match[1]), entry)
             for entry in directory.iterdir()
             if (match := _SEGMENT.fullmatch(entry.name))
         )
-        limits = [base for base, _ in found[1:]]
+        limits = [base for base, _ in files[1:]]
         return [
             GoServerSegmentFile(path, base, limit)
-            for (base, path), limit in zip(found, [*limits, None], strict=True)
+            for (base, path), limit in zip(files, [*limits, None], strict=True)
         ]
 
 

@@ -63,22 +63,24 @@ def repair(
     promised = manifest.promise_of((stream_id, partition))
     if promised.start == UNKNOWN_START:
         # A segment whose shift was interrupted has another name, and would not count as the first file.
-        finish_shifts(directory, [each.name for each in directory.glob("*")])
+        finish_shifts(directory, [path.name for path in directory.glob("*")])
         # Retention may have removed what precedes the first file, and nobody has accepted that as a loss.
-        bases = (int(each.stem) for each in directory.glob(f"*{SEGMENT_SUFFIX}") if each.stem.isdecimal())
+        bases = (int(path.stem) for path in directory.glob(f"*{SEGMENT_SUFFIX}") if path.stem.isdecimal())
         promised = promised._replace(start=min(bases, default=UNKNOWN_START))
-    found = recover(
+    recovered = recover(
         directory, stream_id, partition, codecs, manifest, promised=promised, replicated=replicated, deep=True
     )
     repaired = []
-    for sealed in found.sealed:
+    for sealed in recovered.sealed:
         if sealed.damaged:
-            damage = tuple(each for each in found.damage if each.path == sealed.path)
+            damage = tuple(damaged for damaged in recovered.damage if damaged.path == sealed.path)
             kept = sealed.path.with_name(sealed.path.name + DAMAGED_SUFFIX)
             kept.unlink(missing_ok=True)
             os.link(sealed.path, kept)
             sync_directory(directory)
-            rewrites = not replicated or all(each.first_offset == each.next_offset for each in damage)
+            rewrites = not replicated or all(
+                damaged.first_offset == damaged.next_offset for damaged in damage
+            )
             if rewrites:
                 _rewrite_as_sparse(sealed, stream_id, partition)
             repaired.append(RepairedSegment(sealed.path, kept, damage, rewrites))

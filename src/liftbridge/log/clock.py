@@ -69,9 +69,9 @@ class ClockSkewHistory:
         The bound is lower than `time_ns` if the clock was slow when some of those records were stored.
         """
         smallest = time_ns
-        for each in self.errors:
-            if each.behind > 0 and time_ns - each.behind <= each.last:
-                smallest = min(smallest, max(each.first, time_ns - each.behind))
+        for error in self.errors:
+            if error.behind > 0 and time_ns - error.behind <= error.last:
+                smallest = min(smallest, max(error.first, time_ns - error.behind))
         return smallest
 
     def largest_until(self, time_ns: int) -> int:

@@ -166,13 +166,19 @@ class CompactionRun:
             save_producers(self.log, groups[-1][-1].sealed.next_offset)
         for group in groups:
             self._rewrite(group, keys, now_ns)
-            removed += sum(each.removed for each in group)
+            removed += sum(measurement.removed for measurement in group)
             merged += len(group) - 1
-        unread = [each.sealed for each in measured if not each.readable and each.sealed.next_offset > clean]
+        unread = [
+            measurement.sealed
+            for measurement in measured
+            if not measurement.readable and measurement.sealed.next_offset > clean
+        ]
         reached = max(clean, min([limit, *(sealed.base_offset for sealed in unread)]))
-        deletions_end = min(reached, max((each.deletions_end for each in measured), default=0))
-        next_expiry = min((each.next_expiry for each in measured), default=INT64_MAX)
-        rewritten = (each for each in self.log.segments.sealed if each.sparse and not each.damaged)
+        deletions_end = min(reached, max((measurement.deletions_end for measurement in measured), default=0))
+        next_expiry = min((measurement.next_expiry for measurement in measured), default=INT64_MAX)
+        rewritten = (
+            segment for segment in self.log.segments.sealed if segment.sparse and not segment.damaged
+        )
         state = CompactionState(
             reached,
             deletions_end,
@@ -262,9 +268,11 @@ class CompactionRun:
     def _build_key_map(self, clean: int, limit: int) -> tuple[CompactionKeyMap, int]:
         """Return the key map of the dirty part, and the offset up to which the map is complete."""
         dirty = [
-            each for each in self.sealed if each.next_offset > clean and each.base_offset < limit > clean
+            segment
+            for segment in self.sealed
+            if segment.next_offset > clean and segment.base_offset < limit > clean
         ]
-        records = sum(each.summary.count for each in dirty)
+        records = sum(segment.summary.count for segment in dirty)
         keys = CompactionKeyMap(self.options.compact_memory_bytes, records, os.urandom(16))
         for sealed in dirty:
             segment = self._open(sealed)
@@ -302,10 +310,10 @@ class CompactionRun:
                 now=now_ns,
                 clock=self.log.shared.clock.certain_errors,
             )
-            found = self._measure_one(keys, sealed, before)
-            if not found.readable:
+            measurement = self._measure_one(keys, sealed, before)
+            if not measurement.readable:
                 undamaged = min(undamaged, sealed.base_offset)
-            measured.append(found)
+            measured.append(measurement)
             before = PreviousBatchInfo.of(sealed.summary)
         return measured
 
@@ -346,16 +354,18 @@ class CompactionRun:
         whenever new segments are sealed.
         """
         groups: list[list[_SegmentCompactionEstimate]] = [[]]
-        for each in measured:
-            settled = not each.readable or (not each.removed and 2 * each.bytes >= self.options.segment_bytes)
-            if groups[-1] and (settled or not self._fits(groups[-1], each)):
+        for measurement in measured:
+            settled = not measurement.readable or (
+                not measurement.removed and 2 * measurement.bytes >= self.options.segment_bytes
+            )
+            if groups[-1] and (settled or not self._fits(groups[-1], measurement)):
                 groups.append([])
             if not settled:
-                groups[-1].append(each)
+                groups[-1].append(measurement)
         return [group for group in groups if len(group) > 1 or (group and group[0].removed)]
 
     def _fits(self, group: Sequence[_SegmentCompactionEstimate], more: _SegmentCompactionEstimate) -> bool:
-        size = sum(each.bytes for each in group) + more.bytes
+        size = sum(measurement.bytes for measurement in group) + more.bytes
         width = more.sealed.next_offset - group[0].sealed.base_offset
         return size <= self.options.segment_bytes and width <= _MAX_RANGE
 
@@ -371,7 +381,7 @@ class CompactionRun:
         try:
             segment = self._write(path, cleaned, group, keys, now_ns)
             sealed = SealedSegment.of(segment, self.log.codecs)
-            self.replace([each.sealed for each in group], sealed, segment)
+            self.replace([measurement.sealed for measurement in group], sealed, segment)
         except LogClosedError:
             raise  # do not delete the file: a reopened log may be writing one of the same name
         except BaseException:
@@ -406,8 +416,8 @@ class CompactionRun:
         write_all(fd, header.encode(key_slots), 0)
         output = CompactedSegmentWriter(fd, cleaned, codec, group[0].before.last_timestamp)
         synced = output.end
-        for each in group:
-            walk = CompactionPass(each.sealed.open(), each.before.last_epoch)
+        for measurement in group:
+            walk = CompactionPass(measurement.sealed.open(), measurement.before.last_epoch)
             while not walk.done:
                 end = output.end
                 read = walk.copy(keys, output)
@@ -418,7 +428,7 @@ class CompactionRun:
                     synced = output.end
         output.flush()
         reason = scan_batches(segment, output.end)
-        expected_count = sum(each.sealed.summary.count - each.removed for each in group)
+        expected_count = sum(measured.sealed.summary.count - measured.removed for measured in group)
         if reason or segment.end != output.end or segment.count != expected_count:
             problem = f"the compacted segment does not read back as it was written ({reason or segment})"
             raise OSError(errno.EIO, problem, str(cleaned))

@@ -66,11 +66,11 @@ class _MessageCounter:
 
     def run(self, offset: int) -> int:
         count = 0
-        for each in _segments_of(self._log):
-            first = max(offset, each.base_offset)
-            end = min(self._limit, each.next_offset)
+        for segment in _segments_of(self._log):
+            first = max(offset, segment.base_offset)
+            end = min(self._limit, segment.next_offset)
             if first < end:
-                count += self._count_segment(each, first, end)
+                count += self._count_segment(segment, first, end)
         return count
 
     def _count_segment(self, segment: SealedSegment, first: int, end: int) -> int:

@@ -175,7 +175,7 @@ def limit_producers(tables: Iterable[DeduplicationState], max_bytes: int, now: i
     size = sum(table.producers_size for table in idle)
     while size > max_bytes and (longest := max(idle.values())) >= _PRODUCERS_READ_NS:
         threshold = max(longest * 9 // 10, _PRODUCERS_READ_NS)
-        for table in [each for each in idle if idle[each] >= threshold]:
+        for table in [producer for producer in idle if idle[producer] >= threshold]:
             size -= table.producers_size
             table.forget_idle(now, threshold)
             size += table.producers_size
@@ -186,8 +186,8 @@ def ids_of(state: LogState, copied: Iterable[ReplicaBatchRange]) -> Deduplicatio
     """Return the unexpired message ids of batches that another replica has sent for a repair."""
     ids = DeduplicationState()
     ids.configure(state.options.dedup_window_ns, state.options.dedup_max_bytes)
-    for each in copied:
-        if each.batches is not None:
-            each.batches.learn(ids, None, 0, len(each.batches))
+    for copy in copied:
+        if copy.batches is not None:
+            copy.batches.learn(ids, None, 0, len(copy.batches))
     ids.expire(time.time_ns())
     return ids

@@ -24,18 +24,18 @@ class LogHoles:
 
     __slots__ = ("_damage", "_state")
 
-    def __init__(self, state: LogState, found: RecoveredLog) -> None:
+    def __init__(self, state: LogState, recovered: RecoveredLog) -> None:
         self._state = state
-        self._damage = tuple(found.damage)
-        entry = found.promised
-        active = found.active
+        self._damage = tuple(recovered.damage)
+        entry = recovered.promised
+        active = recovered.active
         holes = self.ranges
         if not holes and (not entry.epochs or entry.epochs[-1][0] <= active.last_epoch):
             return
         known = list(entry.epochs)
         timestamp = entry.timestamp
         unknown = without(holes, [(known[0][1], entry.committed)] if known else [])
-        for base, summary in sorted(found.indexed.items()):
+        for base, summary in sorted(recovered.indexed.items()):
             timestamp = max(timestamp, summary.last_timestamp)
             # After unknown offsets, an index does not show where its first epoch began.
             if not overlap(unknown, [(base - 1, base)]):
@@ -50,7 +50,7 @@ class LogHoles:
         )
         # Between two batches of the same epoch, there can be no other epoch.
         boundaries = {active.next_offset, *(start for _, start in self._stored_epochs)}
-        state.promise.unrecorded = tuple(each for each in unknown if each[1] in boundaries)
+        state.promise.unrecorded = tuple(epoch for epoch in unknown if epoch[1] in boundaries)
         self._continue_after_holes(timestamp)
 
     @property
@@ -58,7 +58,11 @@ class LogHoles:
         if not self._damage:
             return ()
         start = self._state.segments.start
-        return tuple(each for each in self._damage if each.first_offset >= start or each.next_offset > start)
+        return tuple(
+            damaged
+            for damaged in self._damage
+            if damaged.first_offset >= start or damaged.next_offset > start
+        )
 
     @property
     def ranges(self) -> OffsetRanges:
@@ -66,7 +70,7 @@ class LogHoles:
         if not self._damage:
             return ()
         start = self._state.segments.start
-        return joined((max(start, each.first_offset), each.next_offset) for each in self._damage)
+        return joined((max(start, damaged.first_offset), damaged.next_offset) for damaged in self._damage)
 
     @property
     def unrecorded(self) -> OffsetRanges:
@@ -77,7 +81,7 @@ class LogHoles:
     def _stored_epochs(self) -> Epochs:
         segments = self._state.segments
         return epochs_of(
-            [*(each.summary.epochs for each in segments.sealed), segments.active.epochs], segments.start
+            [*(segment.summary.epochs for segment in segments.sealed), segments.active.epochs], segments.start
         )
 
     @property
@@ -105,7 +109,9 @@ class LogHoles:
         if self._state.promise.entry.start != UNKNOWN_START:
             return 0
         start = self._state.segments.start
-        return max((each.next_offset for each in self.damage if each.first_offset == start), default=0)
+        return max(
+            (damaged.next_offset for damaged in self.damage if damaged.first_offset == start), default=0
+        )
 
     def promise(self, entry: ManifestEntry, committed: int, synced: int, *, trusted: bool) -> ManifestEntry:
         """Return what replaces the log's `entry`, if the offsets below `committed` are committed."""
@@ -131,13 +137,13 @@ class LogHoles:
 
     def truncated(self, end: int) -> None:
         """Forget the damage from the offset `end` on."""
-        kept = (each for each in self._damage if each.first_offset < end)
-        self._damage = tuple(replace(each, next_offset=min(each.next_offset, end)) for each in kept)
+        kept = (damaged for damaged in self._damage if damaged.first_offset < end)
+        self._damage = tuple(replace(damaged, next_offset=min(damaged.next_offset, end)) for damaged in kept)
         self._continue_after_holes(self._state.promise.entry.timestamp)
 
     def repaired(self, segment: Path, left: Iterable[DamagedLogRange]) -> None:
         """Replace the damage of a segment with what is `left` of it."""
-        self._damage = (*(each for each in self.damage if each.path != segment), *left)
+        self._damage = (*(damaged for damaged in self.damage if damaged.path != segment), *left)
 
     @property
     def _ends_in_hole(self) -> bool:

@@ -231,8 +231,8 @@ class LogInspector:
         """Return the names of the files that would remain if every interrupted compaction was completed."""
         for name in [name for name in names if name.endswith(_SWAP)]:
             path = self.directory / name
-            found = self._range_of(path)
-            if found is None:
+            offsets = self._range_of(path)
+            if offsets is None:
                 names = [other for other in names if other != name]
                 text = (
                     "it should replace other files after a compaction, but its header does not match its "
@@ -241,7 +241,7 @@ class LogInspector:
                 advice = "restore it from a copy; if the files of its offsets are still there, move it away"
                 yield InspectionFinding("swap", True, path, text, advice, 0, HEADER_BLOCK)
                 continue
-            first, end = found
+            first, end = offsets
             names = [
                 other
                 for other in names

@@ -69,14 +69,14 @@ class Log(LogOffsets):
     _state: LogState
     writer: LogWriter
 
-    def __init__(self, state: LogState, found: RecoveredLog) -> None:
+    def __init__(self, state: LogState, recovered: RecoveredLog) -> None:
         super().__init__(state, LogWriter(state))
-        self.scanned_bytes = found.scanned_bytes
-        self.truncated_bytes = found.truncated_bytes
+        self.scanned_bytes = recovered.scanned_bytes
+        self.truncated_bytes = recovered.truncated_bytes
         self._has_closed = False  # unlike `state.closed`, set after the last write of `close`
-        self._holes = LogHoles(state, found)
+        self._holes = LogHoles(state, recovered)
         self.reader = LogReader(state, self.writer)
-        kept = tuple(filter(is_set_aside, found.names))
+        kept = tuple(filter(is_set_aside, recovered.names))
         self.maintenance = LogMaintenance(state, self.writer, self.reader, self._holes, kept)
 
     @classmethod
@@ -119,25 +119,29 @@ class Log(LogOffsets):
             create=create,
             power_lost=power_lost,
         )
-        found = recover_files()
-        if rejected := reject_truncated_records(found, codecs):
-            found = recover_files(promised=found.promised, power_lost=False)
-        if STATE_NAME in found.names and (uncompacted := reject_old_segments(directory, found.sealed)):
-            found = recover_files(promised=found.promised, power_lost=False)
+        recovered = recover_files()
+        if rejected := reject_truncated_records(recovered, codecs):
+            recovered = recover_files(promised=recovered.promised, power_lost=False)
+        if STATE_NAME in recovered.names and (
+            uncompacted := reject_old_segments(directory, recovered.sealed)
+        ):
+            recovered = recover_files(promised=recovered.promised, power_lost=False)
             rejected += uncompacted
-        found.damage += rejected
+        recovered.damage += rejected
         if options.encryption:
-            begin_encryption(found, stream_id, partition, codecs)
-        segments = SegmentSnapshot(tuple(found.sealed), found.active)
-        old_notes_in = None if OLD_NOTES.keys().isdisjoint(found.names) else directory
-        promise = LogPromise(shared.manifest, (stream_id, partition), found.promised, old_notes_in)
+            begin_encryption(recovered, stream_id, partition, codecs)
+        segments = SegmentSnapshot(tuple(recovered.sealed), recovered.active)
+        old_notes_in = None if OLD_NOTES.keys().isdisjoint(recovered.names) else directory
+        promise = LogPromise(shared.manifest, (stream_id, partition), recovered.promised, old_notes_in)
         state = LogState(directory, stream_id, partition, options, codecs, segments, shared, promise)
         state.shared.clock.check()  # recovery may have created a segment
-        found.damage = sorted([*found.damage, *load_deduplication(state)], key=lambda each: each.first_offset)
-        if STATE_NAME in found.names:
+        recovered.damage = sorted(
+            [*recovered.damage, *load_deduplication(state)], key=lambda damaged: damaged.first_offset
+        )
+        if STATE_NAME in recovered.names:
             state.compacted_end = read_state(directory).compacted_end
-        log = cls(state, found)
-        log.record_commit(found.promised.committed, trusted=found.promised.trusted)
+        log = cls(state, recovered)
+        log.record_commit(recovered.promised.committed, trusted=recovered.promised.trusted)
         log.maintenance.index_keys()
         return log
 
@@ -294,4 +298,4 @@ class Log(LogOffsets):
     def size_bytes(self) -> int:
         """Bytes of batches in the log."""
         segments = self._state.segments
-        return sum(each.size for each in segments.sealed) + segments.active.end - SEGMENT_HEADER_BYTES
+        return sum(segment.size for segment in segments.sealed) + segments.active.end - SEGMENT_HEADER_BYTES

@@ -228,7 +228,9 @@ class LogMaintenance:
         If the first remaining segment is oversized, it is shortened.
         """
         state = self._state
-        if ends := [each.next_offset for each in state.segments.sealed if self._is_cut_by(each, offset)]:
+        if ends := [
+            segment.next_offset for segment in state.segments.sealed if self._is_cut_by(segment, offset)
+        ]:
             with suppress(OSError):  # a full disk must not keep retention from freeing it
                 save_producers(state, ends[-1])
         with state.lock:
@@ -237,7 +239,7 @@ class LogMaintenance:
             # The new start of the log must be on disk before the segments in front of it are deleted.
             unsynced = self._writer.unsynced
             durable = unsynced[0][0].base_offset if unsynced else state.segments.active.base_offset
-            count = sum(each.next_offset <= min(offset, durable) for each in sealed)
+            count = sum(segment.next_offset <= min(offset, durable) for segment in sealed)
             self._removed += sealed[:count]
             state.segments = SegmentSnapshot(sealed[count:], state.segments.active)
             if count:
@@ -365,7 +367,7 @@ class LogMaintenance:
     def copies_due_ns(self, purged: int) -> int:
         """Return when `drop_expired_copies` has something to do. Does not block."""
         removed_below = max(purged, self._state.segments.start)
-        return min((deletion_time(each, removed_below) for each in self._set_aside), default=INT64_MAX)
+        return min((deletion_time(path, removed_below) for path in self._set_aside), default=INT64_MAX)
 
     def drop_expired_copies(self, now_ns: int, purged: int) -> None:
         """Delete the messages that were set aside, if their time is up. Raises OSError."""
@@ -589,14 +591,14 @@ class LogMaintenance:
             with state.lock:
                 sealed = state.segments.sealed
                 at = sealed.index(old[0])
-                replaced = (*sealed[:at], *(each for each, _ in new), *sealed[at + len(old) :])
+                replaced = (*sealed[:at], *(sealed for sealed, _ in new), *sealed[at + len(old) :])
                 state.segments = SegmentSnapshot(replaced, state.segments.active)
-                for each, _ in new:
-                    state.attributes |= each.summary.attributes
-            for each, opened in new:
-                state.shared.open_segments.keep(each, opened)
-            for each in old:
-                state.shared.open_segments.forget(each)
+                for added, _ in new:
+                    state.attributes |= added.summary.attributes
+            for added, opened in new:
+                state.shared.open_segments.keep(added, opened)
+            for added in old:
+                state.shared.open_segments.forget(added)
 
     @contextmanager
     def _preempting_compaction(self) -> Iterator[None]:
@@ -643,11 +645,11 @@ class LogMaintenance:
             of_keys = ErasureResult()
             if keys is not None:
                 of_keys = erase_keys(state, keys, partial(self._rewriting, throttle))
-            done = self._erase([each for each in offsets if each < end], throttle)
+            done = self._erase([offset for offset in offsets if offset < end], throttle)
             if last >= 0:  # even if retention or compaction has removed the records from the segments
                 self._forget_write_ahead()
             if of_keys.damaged:
-                done.gone = [each for each in done.gone if each < of_keys.damaged[0]]
+                done.gone = [offset for offset in done.gone if offset < of_keys.damaged[0]]
             return ErasureResult(done.gone, of_keys.removed + done.removed, of_keys.damaged + done.damaged)
 
     def give_up(self, first: int, next_offset: int, throttle: DiskBandwidthThrottle) -> list[Path]:
@@ -665,9 +667,13 @@ class LogMaintenance:
                 self._seal(offsets[0])
                 sealed = state.segments.holder(offsets[0])
                 assert sealed is not None, "it was just sealed"
-                for each in self._reader.damage_at(offsets[0]):
+                for damaged in self._reader.damage_at(offsets[0]):
                     raise CorruptBatchError(
-                        each.path, each.position, each.reason, each.first_offset, each.next_offset
+                        damaged.path,
+                        damaged.position,
+                        damaged.reason,
+                        damaged.first_offset,
+                        damaged.next_offset,
                     )
                 kept.append(set_aside(state.directory, sealed.base_offset, [sealed.path]))
                 self._set_aside += (kept[-1].name,)
@@ -704,7 +710,11 @@ class LogMaintenance:
             SegmentRestoreOperation(state, self._writer, self._set_aside_replacement).run()
             if state.read_only is not None:
                 return []
-            return [each.base_offset for each in state.segments.sealed if not os.access(each.path, os.F_OK)]
+            return [
+                segment.base_offset
+                for segment in state.segments.sealed
+                if not os.access(segment.path, os.F_OK)
+            ]
 
     def _set_aside_replacement(self, segment: LogSegment) -> None:
         self._set_aside += (set_aside(self._state.directory, segment.base_offset, [segment.path]).name,)
@@ -723,27 +733,28 @@ class LogMaintenance:
                 return [], None
             self._writer.sync_sealed()
             old = [
-                each
-                for each in state.segments.sealed
-                if each.base_offset < limit and self._ends_by(each, limit)
+                candidate
+                for candidate in state.segments.sealed
+                if candidate.base_offset < limit and self._ends_by(candidate, limit)
             ]
             if old:
-                kept = set_aside(state.directory, old[0].base_offset, [each.path for each in old])
+                kept = set_aside(state.directory, old[0].base_offset, [removed.path for removed in old])
                 self._set_aside += (kept.name,)
-                for each in old:
-                    remove_segment(each.path)
-                    state.shared.open_segments.forget(each)
+                for segment in old:
+                    remove_segment(segment.path)
+                    state.shared.open_segments.forget(segment)
                 with state.lock:
                     if self._keys is not None:
                         self._keys.forget()
             write_state(state.directory, read_state(state.directory)._replace(compacted_end=limit))
             state.compacted_end = limit
-            return [each.base_offset for each in old], kept
+            return [removed.base_offset for removed in old], kept
 
     def _ends_by(self, sealed: SealedSegment, limit: int) -> bool:
         """Return whether a segment has intact records, and none of them at or above `limit`."""
         holes = joined(
-            (each.first_offset, each.next_offset) for each in self._reader.damage_at(sealed.base_offset)
+            (damaged.first_offset, damaged.next_offset)
+            for damaged in self._reader.damage_at(sealed.base_offset)
         )
         intact = without([(sealed.base_offset, sealed.next_offset)], holes)
         return bool(intact) and intact[-1][1] <= limit
@@ -789,9 +800,9 @@ class LogMaintenance:
 
     def _install_repaired(self, old: SealedSegment, new: Sequence[LogSegment]) -> SealedSegment:
         state = self._state
-        sealed = [SealedSegment.of(each, state.codecs) for each in new]
+        sealed = [SealedSegment.of(repaired, state.codecs) for repaired in new]
         self._install([old], list(zip(sealed, new, strict=True)))
-        for each in new:
-            if not each.holes:
-                state.try_write_index(each)
+        for segment in new:
+            if not segment.holes:
+                state.try_write_index(segment)
         return sealed[0]

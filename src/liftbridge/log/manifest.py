@@ -272,7 +272,7 @@ class Manifest:
 
     def _replace(self, path: Path) -> None:
         with self._lock:
-            changes: list[_Change] = [(_COMPLETE, *each) for each in self._entries.items()]
+            changes: list[_Change] = [(_COMPLETE, *item) for item in self._entries.items()]
             self._changed = {}
             changes += self._write_ahead_changes(b"")
         journal = self.journal

@@ -29,8 +29,8 @@ def read_number(path: Path, magic: bytes) -> int | None:
     checksum = content[_BODY.size :]
     if len(body) < _BODY.size or checksum != _CHECKSUM.pack(crc32c(body)):
         return None
-    found, number = _BODY.unpack(body)
-    return number if found == magic and number >= 0 else None
+    stored_magic, number = _BODY.unpack(body)
+    return number if stored_magic == magic and number >= 0 else None
 
 
 def write_number(path: Path, magic: bytes, number: int) -> None:

@@ -45,15 +45,17 @@ def reject_old_segments(directory: Path, sealed: Sequence[SealedSegment]) -> lis
     rejected = []
     compacted = {(each.base_offset, each.created): each for each in state.segments}
     old = [each for each in sealed if _is_older(each, compacted.get((each.base_offset, each.created)))]
-    for each in old:
-        if each.base_offset < state.removed_below:
-            kept = set_aside(directory, each.base_offset, [each.path])
-            remove_segment(each.path)
+    for segment in old:
+        if segment.base_offset < state.removed_below:
+            kept = set_aside(directory, segment.base_offset, [segment.path])
+            remove_segment(segment.path)
             reason = (
                 f"it is from before a compaction and may have deleted values, so it is now in {kept.name}; "
                 f"to use it anyway, stop the server, move it back and delete the file `{STATE_NAME}`"
             )
-            rejected.append(DamagedLogRange(each.path, 0, each.base_offset, each.base_offset, reason))
+            rejected.append(
+                DamagedLogRange(segment.path, 0, segment.base_offset, segment.base_offset, reason)
+            )
     if usable := old[len(rejected) :]:
         forget_erased_keys(directory)
         truncate_state(directory, usable[0].base_offset, is_repair=True)
@@ -70,11 +72,11 @@ def _is_older(sealed: SealedSegment, compacted: CompactedSegment | None) -> bool
     return sealed.summary.count > (compacted.records if header.end_offset == compacted.next_offset else 0)
 
 
-def reject_truncated_records(found: RecoveredLog, codecs: CodecFactory) -> list[DamagedLogRange]:
+def reject_truncated_records(recovered: RecoveredLog, codecs: CodecFactory) -> list[DamagedLogRange]:
     """Set aside the records that a truncation had removed. The result is that of `reject_old_segments`."""
-    promised = found.promised
+    promised = recovered.promised
     rejected = []
-    for sealed in (*found.sealed, SealedSegment.of(found.active, codecs)):
+    for sealed in (*recovered.sealed, SealedSegment.of(recovered.active, codecs)):
         epochs = sealed.summary.epochs
         spans = zip(epochs, ends_of(epochs, sealed.next_offset), strict=False)
         if not any(_was_truncated(promised, epoch, first, end) for (epoch, first), (_, end) in spans):

@@ -64,13 +64,13 @@ class LogPromise:
         """Withdraw the promise of everything from `offset` on. Call `store` next."""
         entry = self.entry
         epochs_end = offset if offset > entry.start else 0  # a log that loses every batch has no epoch
-        self.hidden_epochs = tuple(each for each in self.hidden_epochs if each[1] < epochs_end)
+        self.hidden_epochs = tuple(epoch for epoch in self.hidden_epochs if epoch[1] < epochs_end)
         self.unrecorded = overlap(self.unrecorded, [(0, offset)])
         lowered = entry._replace(
             committed=min(entry.committed, offset),
             synced=min(entry.synced, offset),
             start=min(entry.start, offset),
-            epochs=tuple(each for each in entry.epochs if each[1] < epochs_end),
+            epochs=tuple(epoch for epoch in entry.epochs if epoch[1] < epochs_end),
             accepted=overlap(entry.accepted, [(0, offset)]),
         )
         self.update(lowered)

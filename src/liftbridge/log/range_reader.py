@@ -78,15 +78,15 @@ def verify_range(log: Log, first: int, next_offset: int, max_bytes: int) -> tupl
             break
         segment = segments.holder(place) or segments.active
         end = segment.next_offset
-        found = log.reader.damage_at(place)
+        damage = log.reader.damage_at(place)
         if (log.segments.holder(place) or log.segments.active) is not segment:
             continue  # the scan may have covered other offsets
         if segment is segments.active:
             segment.path.stat()  # it was scanned through its open file
-        for each in found:
+        for hole in damage:
             # A damaged header costs no message now, but may cost the segment when it is opened again.
-            has_offsets = each.first_offset < each.next_offset
-            damaged.append((each.first_offset, each.next_offset) if has_offsets else (place, end))
+            has_offsets = hole.first_offset < hole.next_offset
+            damaged.append((hole.first_offset, hole.next_offset) if has_offsets else (place, end))
         size += segments.active.end if segment is segments.active else segment.size
         place = end
     return place, damaged

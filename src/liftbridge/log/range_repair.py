@@ -134,14 +134,14 @@ def first_bounds(sealed: Iterable[SealedSegment], active: LogSegment) -> EpochAn
 
     Without one, the bounds are those with which the log continues, because it may do so at any time.
     """
-    for each in sealed:
+    for candidate in sealed:
         with suppress(FileNotFoundError):
-            segment = each.open()
+            segment = candidate.open()
             try:
                 if segment.end > SEGMENT_HEADER_BYTES:
                     return _bounds_at(segment, SEGMENT_HEADER_BYTES)
             except CorruptBatchError:
-                segment = each.open(believe_index=False)
+                segment = candidate.open(believe_index=False)
                 start = next(hole[3] for hole in segment.holes if hole[2] == SEGMENT_HEADER_BYTES)
                 if start < segment.end:
                     return _bounds_at(segment, start)
@@ -180,13 +180,13 @@ class SegmentRepairOperation:
         repaired.
         """
         old, damage = examine(self.sealed, self.before.last_crc)
-        useful = [each for each in copied if any(_lies_in(each, hole) for hole in damage)]
+        useful = [copy for copy in copied if any(_lies_in(copy, hole) for hole in damage)]
         if old is None:
             start = self.sealed.base_offset
         else:
             start = old.holes[-1][0] if old.holes and old.holes[-1][2] >= old.end else old.next_offset
-        inside = [each for each in useful if each.first < start]
-        missing = [each for each in useful if each.first >= start and start < self.sealed.next_offset]
+        inside = [copy for copy in useful if copy.first < start]
+        missing = [copy for copy in useful if copy.first >= start and start < self.sealed.next_offset]
         front = added = None
         if old is not None and start > self.sealed.base_offset and _is_outdated(old, start, inside, missing):
             front = self._write(old, self.before, self.sealed.base_offset, start, inside)
@@ -223,7 +223,7 @@ class SegmentRepairOperation:
                 shorter = replace(sealed, summary=replace(sealed.summary, next_offset=start))
                 new.insert(0, shorter.open(believe_index=False))
             self.install(sealed, new)
-            left = [each for segment in new for each in damage_of(segment)]
+            left = [damaged for segment in new for damaged in damage_of(segment)]
         return left
 
     # ---- writing ----
@@ -352,17 +352,17 @@ class _SparseSegmentWriter:
     ) -> None:
         """Fill the damaged range [`first`, `next_offset`) from `copied`, and mark what is missing as lost."""
         place = first
-        for each in copied:
-            if place <= each.first <= each.next_offset <= next_offset:
-                self._mark_lost(place, each.first)
+        for copy in copied:
+            if place <= copy.first <= copy.next_offset <= next_offset:
+                self._mark_lost(place, copy.first)
                 # A lost range extends to the next batch, so end it here with a gap marker.
                 if self._lost_last:
                     self._write_gap(
-                        each.first, each.next_offset if each.batches is None else each.batches.base_offset(0)
+                        copy.first, copy.next_offset if copy.batches is None else copy.batches.base_offset(0)
                     )
-                if each.batches is not None:
-                    self._receive(each, each.batches, behind)
-                place = each.next_offset
+                if copy.batches is not None:
+                    self._receive(copy, copy.batches, behind)
+                place = copy.next_offset
         self._mark_lost(place, next_offset)
 
     def _write_gap(self, first: int, next_offset: int) -> None:
@@ -411,10 +411,10 @@ class _SparseSegmentWriter:
         """Sync the file. Raises OSError if it does not read back as it was written."""
         segment = self._segment
         scan_to(segment, self._end, segment.end_offset)
-        found = [(first, next_offset) for first, next_offset, *_ in segment.holes]
-        if found != self._lost:
+        holes = [(first, next_offset) for first, next_offset, *_ in segment.holes]
+        if holes != self._lost:
             problem = (
-                f"the repaired segment does not read back as it was written: its holes are {found} "
+                f"the repaired segment does not read back as it was written: its holes are {holes} "
                 f"instead of {self._lost}"
             )
             raise OSError(errno.EIO, problem, str(cleaned_path(segment.path)))

@@ -385,9 +385,9 @@ class LogReader(ActiveSegmentReader):
             at = bisect_left(
                 segments.sealed, timestamp_ns, key=lambda segment: segment.summary.last_timestamp
             )
-            found = self._search(segments, at, timestamp_ns, strict)
-            if found is not None:
-                return found
+            offset = self._search(segments, at, timestamp_ns, strict)
+            if offset is not None:
+                return offset
 
     def _search(self, segments: SegmentSnapshot, at: int, timestamp_ns: int, strict: bool) -> int | None:
         """Search the segments from index `at` on for a timestamp. Return None if `segments` is outdated."""
@@ -399,9 +399,9 @@ class LogReader(ActiveSegmentReader):
             segment = self._open_segment_at(segments, offset, nowait=False)
             if segment is None:
                 return None
-            found: int | None = self._read_segment(segments, offset, segment, False, search)
-            if found is None or found >= 0:
-                return found
+            match: int | None = self._read_segment(segments, offset, segment, False, search)
+            if match is None or match >= 0:
+                return match
             if sealed is not None:
                 sealed.older_than = min(timestamp_ns, sealed.older_than)
         return segments.active.next_offset
@@ -429,8 +429,8 @@ class LogReader(ActiveSegmentReader):
             if (segment := self._open_segment_at(segments, offset, nowait=False)) is not None:
                 end = segment.next_offset
                 read = partial(first_misplaced, segment, offset, self._state.partition, partitions)
-                if (found := self._unless_shifted(segments, offset, False, read)) is not None:
-                    return found, end
+                if (misplaced := self._unless_shifted(segments, offset, False, read)) is not None:
+                    return misplaced, end
 
     def current_offsets(self, offsets: range, now_ns: int, part: int, parts: int) -> memoryview:
         """Return the offsets of the values that were current when the log ended at `offsets.stop`.
@@ -496,8 +496,8 @@ class LogReader(ActiveSegmentReader):
                 return None
             if (segment := self._open_segment_at(segments, offset, nowait=False)) is not None:
                 find = partial(_batch_with, segment, offset)
-                if (found := self._unless_shifted(segments, offset, False, find)) is not None:
-                    return found[0] if found else None
+                if (batches := self._unless_shifted(segments, offset, False, find)) is not None:
+                    return batches[0] if batches else None
 
     def damage_at(self, offset: int) -> list[DamagedLogRange]:
         """Read the segment with this offset, and return its damage. Blocks. Raises OSError, LogError."""
@@ -509,13 +509,13 @@ class LogReader(ActiveSegmentReader):
             sealed = segments.holder(offset)
             if sealed is None:
                 active = self._open_segment_at(segments, offset, nowait=False)
-                found = None if active is None else damage_of(rescan_active(active))
+                damage = None if active is None else damage_of(rescan_active(active))
             else:
-                found = examine(sealed, segments.before(sealed).last_crc)[1]
+                damage = examine(sealed, segments.before(sealed).last_crc)[1]
             current = self._settled_segments()
             is_unchanged = sealed in current.sealed if sealed else replacements == self._state.replacements
-            if found is not None and is_unchanged:
-                return found
+            if damage is not None and is_unchanged:
+                return damage
 
     def _settled_segments(self) -> SegmentSnapshot:
         """Return the segments after any running truncation or compaction has replaced them.
@@ -571,10 +571,10 @@ class LogReader(ActiveSegmentReader):
             return True
         if sealed.older_than == MAX_TIMESTAMP:
             try:
-                found = first_offset_since(self._open_segments.get(sealed), last)
+                offset = first_offset_since(self._open_segments.get(sealed), last)
             except LogError:
                 return True  # the segment is unreadable, so trust its last timestamp
-            sealed.older_than = last if found < 0 else last + 1
+            sealed.older_than = last if offset < 0 else last + 1
         return sealed.older_than > last
 
 
@@ -625,11 +625,11 @@ def _find_time(timestamp_ns: int, strict: bool, segment: LogSegment) -> int:
 
     With `strict`, raise CorruptBatchError if the correct result may be an offset that was lost to damage.
     """
-    found = first_offset_since(segment, timestamp_ns)
+    match = first_offset_since(segment, timestamp_ns)
     for first, next_offset, position, _, reason in segment.holes if strict else ():
-        if first < next_offset == (segment.next_offset if found < 0 else found):
+        if first < next_offset == (segment.next_offset if match < 0 else match):
             raise CorruptBatchError(segment.path, position, reason, first, next_offset)
-    return found
+    return match
 
 
 def _batch_with(segment: LogSegment, offset: int) -> list[tuple[Path, int, bytes]]:

@@ -176,9 +176,9 @@ def recover(
         )
         recovery.truncated_bytes = cut
         recovery.indexed = indexed
-        found = recovery.run(promised, create=create)
-        if found is not None:
-            return found
+        recovered = recovery.run(promised, create=create)
+        if recovered is not None:
+            return recovered
         cut = recovery.truncated_bytes
         create = True  # the truncation may have removed all files
 
@@ -196,26 +196,28 @@ def _is_evidence_of_log(name: str) -> bool:
     return name.removesuffix(TEMPORARY_SUFFIX).endswith((SEGMENT_SUFFIX, SWAP_SUFFIX, INDEX_SUFFIX))
 
 
-def begin_encryption(found: RecoveredLog, stream_id: uuid.UUID, partition: int, codecs: CodecFactory) -> None:
+def begin_encryption(
+    recovered: RecoveredLog, stream_id: uuid.UUID, partition: int, codecs: CodecFactory
+) -> None:
     """Make sure that the active segment is encrypted. Blocks.
 
     An active segment without a data key predates the encryption setting, and is sealed. If it has no record,
     it is replaced, because two segments cannot begin at the same offset. Raises OSError.
     """
-    active = found.active
+    active = recovered.active
     if active.codec is not None and active.codec.encrypted:
         return
     content = b""
     if active.count:
         try_write_index(active, stream_id, partition)
-        found.sealed.append(SealedSegment.of(active, codecs))
+        recovered.sealed.append(SealedSegment.of(active, codecs))
     else:
         content = active.read(SEGMENT_HEADER_BYTES, active.end - SEGMENT_HEADER_BYTES)
     header = SegmentHeader(stream_id, partition, active.next_offset, time.time_ns())
     path = write_segment(active.path.parent, header, codecs, content)
-    before = PreviousBatchInfo.of(found.sealed[-1].summary) if found.sealed else PreviousBatchInfo()
-    found.active, _ = open_segment(path, os.O_RDWR, codecs, before)
-    reason = scan_batches(found.active, SEGMENT_HEADER_BYTES + len(content))
+    before = PreviousBatchInfo.of(recovered.sealed[-1].summary) if recovered.sealed else PreviousBatchInfo()
+    recovered.active, _ = open_segment(path, os.O_RDWR, codecs, before)
+    reason = scan_batches(recovered.active, SEGMENT_HEADER_BYTES + len(content))
     assert not reason, reason
 
 
@@ -343,7 +345,7 @@ class _LogRecovery:
     def _truncate_unproven(self, paths: list[Path]) -> bool:
         """Truncate the log at the first damage in data that was never synced, if there is any."""
         proven = max(self.proven_offset, self.synced_offset)
-        first = next((each for each in self.damage if each.first_offset >= proven), None)
+        first = next((damaged for damaged in self.damage if damaged.first_offset >= proven), None)
         if first is None:
             return False
         later = [path for path in paths if path > first.path or (path == first.path and not first.position)]
@@ -672,20 +674,20 @@ class _LogRecovery:
     ) -> None:
         """Seal a damaged last segment, and report what it lacks according to its index and the manifest."""
         synced_end, synced_offset = (summary.end, summary.next_offset) if summary is not None else (0, 0)
-        found = self._scan_through(segment, size) or reason
-        reason = found or "the file is shorter than it was"
+        scan_problem = self._scan_through(segment, size) or reason
+        reason = scan_problem or "the file is shorter than it was"
         readable_end = segment.next_offset
         if segment.next_offset < synced_offset:
             add_final_hole(segment, synced_offset, max(size, segment.end), reason)
         if segment.next_offset < self.synced_offset:
-            add_final_hole(segment, self.synced_offset, max(size, segment.end), found or MISSING)
+            add_final_hole(segment, self.synced_offset, max(size, segment.end), scan_problem or MISSING)
         if segment.next_offset < segment.end_offset:
             add_final_hole(segment, segment.end_offset, max(size, segment.end), reason)
         if segment.next_offset == segment.base_offset and segment.end == SEGMENT_HEADER_BYTES:
             # No header, no batch, and no evidence of any: the power failed while the file was being created.
             self._record_truncation(size)
             self._remove(segment.path)
-            self.damage = [each for each in self.damage if each.path != segment.path]
+            self.damage = [damaged for damaged in self.damage if damaged.path != segment.path]
             return
         if segment.next_offset == readable_end:  # no hole accounts for the tail
             self._truncate_tail(segment, size)

@@ -81,8 +81,8 @@ class RetentionPlanner:
             return INT64_MAX
         due = INT64_MAX
         if max_age_ns := state.options.retention_max_age_ns:
-            bounds = [segments.active.created, *(each.created for each in segments.sealed[1:])]
-            bounds += (each.summary.last_timestamp for each in segments.sealed)
+            bounds = [segments.active.created, *(segment.created for segment in segments.sealed[1:])]
+            bounds += (segment.summary.last_timestamp for segment in segments.sealed)
             due = min(map(state.shared.clock.corrected, bounds)) + max_age_ns
         if (first := segments.sealed[0]).summary.attributes & ATTRIBUTE_EXPIRY:
             is_known = self._expiries_basis == self._basis
@@ -117,11 +117,11 @@ class RetentionPlanner:
             self._expiries = {}
         known = self._expiries
         self._expiries = {}
-        for number, each in enumerate(sealed):
-            if not each.summary.attributes & ATTRIBUTE_EXPIRY:
+        for number, segment in enumerate(sealed):
+            if not segment.summary.attributes & ATTRIBUTE_EXPIRY:
                 return number
-            expiry = known[each] if each in known else self._reader.last_expiry(each)
-            self._expiries[each] = expiry
+            expiry = known[segment] if segment in known else self._reader.last_expiry(segment)
+            self._expiries[segment] = expiry
             if expiry > now_ns:
                 return number
         return len(sealed)

@@ -53,7 +53,7 @@ class SavedProducers(NamedTuple):
 
 def epoch_below(segments: SegmentSnapshot, offset: int) -> int:
     """Return the leader epoch of the last message below an offset."""
-    epochs = [*(each.summary.epochs for each in segments.sealed), segments.active.epochs]
+    epochs = [*(segment.summary.epochs for segment in segments.sealed), segments.active.epochs]
     return epoch_before(epochs_of(epochs, segments.start), offset)
 
 

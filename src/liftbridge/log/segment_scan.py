@@ -161,11 +161,11 @@ class BufferedFile:
         """
         while self.size - position >= BATCH_HEADER:
             window = self.at(position, READ_AHEAD)
-            found = window.find(BATCH_MAGIC)
-            while found >= 0:
-                if self._may_begin(position + found, window[found : found + BATCH_HEADER], next_offset):
-                    return position + found
-                found = window.find(BATCH_MAGIC, found + 1)
+            at = window.find(BATCH_MAGIC)
+            while at >= 0:
+                if self._may_begin(position + at, window[at : at + BATCH_HEADER], next_offset):
+                    return position + at
+                at = window.find(BATCH_MAGIC, at + 1)
             position += max(1, len(window) - len(BATCH_MAGIC) + 1)
         return None
 
@@ -320,17 +320,21 @@ class SegmentScan:
         """Skip from a damaged batch to the next intact one, or to the end of the file."""
         problem = "its magic number or its length is wrong" if batch is None else batch.problem
         expected = self._expected()
-        found = self.file.find_batch(self.position + self._extent(batch), expected)
-        if found is None:
+        next_batch = self.file.find_batch(self.position + self._extent(batch), expected)
+        if next_batch is None:
             yield from self._tail(problem or "", expected)
             return
         self.damaged = True
-        header, _ = self.file.batch(found)
+        header, _ = self.file.batch(next_batch)
         yield self._hole(
-            "hole", f"{problem}; a good batch follows at byte {found}", found, expected, header.base_offset
+            "hole",
+            f"{problem}; a good batch follows at byte {next_batch}",
+            next_batch,
+            expected,
+            header.base_offset,
         )
         self.chain.jump(header.base_offset)
-        self.position = found
+        self.position = next_batch
 
     def _expected(self) -> int:
         offset = self.chain.next_offset

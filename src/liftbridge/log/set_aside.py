@@ -51,7 +51,7 @@ def set_aside(
     """
     # Two copies can be made within one tick of the clock.
     names = (directory / f"{first:020d}-{now_ns}.truncated" for now_ns in count(time.time_ns()))
-    kept = next(each for each in names if not each.exists())
+    kept = next(path for path in names if not path.exists())
     kept.mkdir(mode=0o700)
     try:
         for path in segments:
@@ -72,7 +72,7 @@ def discard_log(directory: Path, *, keep: bool) -> Path | None:
     if not (keep and directory.is_dir()):
         delete_log(directory)
         return None
-    segments = sorted(each for each in directory.glob("[0-9]" * 20 + SEGMENT_SUFFIX) if each.is_file())
+    segments = sorted(path for path in directory.glob("[0-9]" * 20 + SEGMENT_SUFFIX) if path.is_file())
     kept = set_aside(directory, int(segments[0].stem), segments) if segments else None
     for path in directory.iterdir():
         if not path.is_dir():
@@ -95,7 +95,7 @@ def delete_due(directory: Path, now_ns: int, removed_below: int) -> tuple[str, .
 
     The directory is synced in any case, which completes a deletion that was interrupted.
     """
-    names = {each.name for each in directory.iterdir() if is_set_aside(each.name)}
+    names = {path.name for path in directory.iterdir() if is_set_aside(path.name)}
     for name in sorted(names):
         if deletion_time(name, removed_below) <= now_ns:
             shutil.rmtree(directory / name)

@@ -47,8 +47,8 @@ def amounts(segment: LogSegment | SealedSegment) -> tuple[int, int]:
 
 def total(segments: Sequence[LogSegment | SealedSegment]) -> tuple[int, int]:
     """Return the sums of the `amounts` of segments."""
-    found = [amounts(each) for each in segments]
-    return sum(size for size, _ in found), sum(count for _, count in found)
+    sizes = [amounts(segment) for segment in segments]
+    return sum(size for size, _ in sizes), sum(count for _, count in sizes)
 
 
 def exceeds(options: LogOptions, size: int, count: int) -> bool:

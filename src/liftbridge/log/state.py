@@ -54,13 +54,15 @@ class SegmentSnapshot:
         That is the earliest creation time of any later segment.
         """
         later = bisect_right(self.sealed, sealed.base_offset, key=lambda segment: segment.base_offset)
-        created = (each.created for each in self.sealed[later:])
+        created = (segment.created for segment in self.sealed[later:])
         return min(map(clock.corrected, (self.active.created, *created)))
 
     def sealed_end_at(self, time_ns: int, clock: TimestampCorrector) -> int:
         """Return the offset below which this server had sealed all segments at a time (ns)."""
         newest_first: list[LogSegment | SealedSegment] = [self.active, *reversed(self.sealed)]
-        offsets = (each.base_offset for each in newest_first if clock.corrected(each.created) <= time_ns)
+        offsets = (
+            segment.base_offset for segment in newest_first if clock.corrected(segment.created) <= time_ns
+        )
         return next(offsets, self.start)
 
     def holder(self, offset: int) -> SealedSegment | None:
@@ -130,8 +132,8 @@ class LogState(LogAppendState):
         self.shared = shared
         self.promise = promise
         self.attributes = 0
-        for each in segments.sealed:
-            self.attributes |= each.summary.attributes
+        for segment in segments.sealed:
+            self.attributes |= segment.summary.attributes
         self.deduplication = DeduplicationState()
         self.deduplication.configure(options.dedup_window_ns, options.dedup_max_bytes)
         self.erased: tuple[int, ...] = ()

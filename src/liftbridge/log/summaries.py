@@ -103,17 +103,17 @@ class ChunkSummaryStore:
         pairs = list[tuple[int, int]]()
         for attempt in range(_CHUNKS_AT_ONCE):
             chunk = _SegmentChunk(*chunk_at(segment, offset, CHUNK_BYTES))
-            found = None
+            admitted = None
             is_worthwhile = self._is_worthwhile(segment, chunk)
             if is_worthwhile:
                 if nowait:
                     raise BlockingIOError(f"the summary of {segment.path} has to be read from disk")
-                found = self._admitted(segment, chunk, only, may_make=not attempt)
-            if found is None and attempt:
+                admitted = self._admitted(segment, chunk, only, may_make=not attempt)
+            if admitted is None and attempt:
                 break
-            pairs += [(chunk.first_offset, chunk.next_offset)] if found is None else found
+            pairs += [(chunk.first_offset, chunk.next_offset)] if admitted is None else admitted
             offset = chunk.first_offset - 1 if reverse else chunk.next_offset
-            if found is None or not low <= offset < high:
+            if admitted is None or not low <= offset < high:
                 break
         known = range(max(low, offset + 1), high) if reverse else range(low, min(offset, high))
         return CandidateOffsetRanges.of(known, pairs)

@@ -69,7 +69,7 @@ class LogTruncationOperation:
         log = self.log
         active = self.log.segments.active
         files = [*log.segments.sealed, SealedSegment.of(active, log.codecs)]
-        holder = next(each for each in reversed(files) if each.base_offset <= offset)
+        holder = next(candidate for candidate in reversed(files) if candidate.base_offset <= offset)
         log.shared.with_reserve(partial(truncate_state, log.directory, holder.base_offset))
         index_path(active.path).unlink(missing_ok=True)
         count, position, start, lost = self._find_cut(files, offset)
@@ -77,8 +77,8 @@ class LogTruncationOperation:
         self._sync(files[:count])
         log.promise.withdraw_from(start)
         log.promise.store()  # even if the entry is unchanged, because an earlier attempt may have lowered it
-        for each in reversed(files[count:]):
-            self._drop(each, keep_file=each.base_offset == start)
+        for file in reversed(files[count:]):
+            self._drop(file, keep_file=file.base_offset == start)
         files = files[:count]
         log.shared.with_reserve(
             partial(write_segment, log.directory, log.header(start, time.time_ns()), log.codecs)
@@ -102,7 +102,7 @@ class LogTruncationOperation:
         active = self.log.segments.active
         files = [*log.segments.sealed, SealedSegment.of(active, log.codecs)]
         count, position, start, _ = self._find_cut(files, offset)
-        removed = [each.path for each in files[count:] if each.summary.count]
+        removed = [file.path for file in files[count:] if file.summary.count]
         cut = files[count - 1] if count and start < files[count - 1].next_offset else None
         if not removed and not (cut and cut.summary.count):
             return None
@@ -140,8 +140,8 @@ class LogTruncationOperation:
         return 0, 0, start, False
 
     def _sync(self, staying: list[SealedSegment]) -> None:
-        for each, segment in self.unsynced:
-            if each in staying:
+        for path, segment in self.unsynced:
+            if path in staying:
                 segment.trim()
                 sync_data(segment.fileno())
                 self.log.try_write_index(segment)
@@ -185,7 +185,7 @@ def begin_anew(log: LogState, offset: int) -> LogSegment:
     recovery can restore a consistent state.
     """
     directory = log.directory
-    old = [*(each.path for each in log.segments.sealed), log.segments.active.path]
+    old = [*(segment.path for segment in log.segments.sealed), log.segments.active.path]
     truncate_state(directory, 0)
     truncate_producers(log, 0)
     log.shifted_start = 0

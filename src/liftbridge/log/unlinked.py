@@ -94,15 +94,15 @@ class SegmentRestoreOperation:
         with state.lock:
             segments = state.segments
             held = dict((*self.writer.unlinked, *self.writer.unsynced))
-        found = [segments.active]
+        unlinked = [segments.active]
         for sealed in segments.sealed:
             if sealed in held:
-                found.append(held[sealed])
+                unlinked.append(held[sealed])
             # A failed compaction may have removed files on purpose.
             elif state.failed is None and not sealed.damaged and not sealed.path.exists():
                 with suppress(BlockingIOError):  # it is not open
-                    found.append(state.shared.open_segments.get(sealed, nowait=True))
-        return [each for each in found if is_unlinked(each) and not each.holes]
+                    unlinked.append(state.shared.open_segments.get(sealed, nowait=True))
+        return [each for each in unlinked if is_unlinked(each) and not each.holes]
 
     def _restore(self, segment: LogSegment) -> None:
         self._prepare_directory(segment.end)

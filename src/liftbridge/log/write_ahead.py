@@ -224,7 +224,7 @@ class WriteAheadLog:
             logger.warning("%s has failed, and is replaced: %s", self._path, ring.error)
         failed = {log.identity for log in list(ring.pending)}
         content = self._read() if failed else WriteAheadContent()
-        content.logs = {identity: each for identity, each in content.logs.items() if identity in failed}
+        content.logs = {identity: pieces for identity, pieces in content.logs.items() if identity in failed}
         self._unreplayed = content
         self._ring = None
 

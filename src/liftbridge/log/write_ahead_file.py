@@ -122,9 +122,9 @@ def create_ring(path: Path, file_id: bytes, capacity: int) -> WriteAheadRing:
 def encode_content(content: WriteAheadContent) -> bytes:
     """Return a file that has all of the content in one frame, and no room for more."""
     entries = b"".join(
-        _ENTRY.pack(identity, len(each.data), each.base_offset, each.created, each.position) + each.data
+        _ENTRY.pack(identity, len(piece.data), piece.base_offset, piece.created, piece.position) + piece.data
         for identity, pieces in content.logs.items()
-        for each in pieces
+        for piece in pieces
     )
     rest = _FRAME_FIELDS.pack(_FRAME_BYTES + len(entries), 0, -1) + entries
     frame = _FRAME_START.pack(content.file_id, crc32c(rest)) + rest
@@ -193,9 +193,11 @@ def parse_content(data: bytes, expected_id: bytes) -> WriteAheadContent:
     else:
         ring = ring[:capacity]
     sectors = [ring[at : at + _SECTOR] for at in range(0, len(ring), _SECTOR)]
-    if any(each != _UNUSED_SECTOR and each != _encode_sector(each[:_SECTOR_CONTENT]) for each in sectors):
+    if any(
+        sector != _UNUSED_SECTOR and sector != _encode_sector(sector[:_SECTOR_CONTENT]) for sector in sectors
+    ):
         damage = damage or "a sector is damaged"
-    stored = memoryview(b"".join(each[:_SECTOR_CONTENT] for each in sectors))
+    stored = memoryview(b"".join(sector[:_SECTOR_CONTENT] for sector in sectors))
     frames = sorted(_intact_frames(stored, file_id)) if file_id else []
     content = WriteAheadContent(file_id)
     if not _add_entries(content, frames) or _has_gap(frames, len(ring)):

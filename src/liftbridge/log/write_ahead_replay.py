@@ -30,8 +30,8 @@ def replay(directory: Path, key: LogKey, pieces: list[SegmentBytes]) -> bool:
             is_complete = is_complete and _contains(fd, own)
         else:
             # Write even the bytes that the file seems to have: after a failed sync, only the page cache does.
-            for each in own:
-                write_all(fd, bytes(each.data), each.position)
+            for piece in own:
+                write_all(fd, bytes(piece.data), piece.position)
         try:
             sync_data(fd)
         except OSError:
@@ -50,7 +50,7 @@ def _open_segments(
     directory: Path, key: LogKey, pieces: list[SegmentBytes], flags: int
 ) -> Iterator[tuple[int, SegmentHeader | None, list[SegmentBytes]]]:
     """Yield each segment that has not been replaced, with its header (None if damaged) and its entries."""
-    for (base_offset, created), own in groupby(pieces, lambda each: (each.base_offset, each.created)):
+    for (base_offset, created), own in groupby(pieces, lambda piece: (piece.base_offset, piece.created)):
         try:
             fd = os.open(segment_path(directory, base_offset), flags | os.O_CLOEXEC)
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
@@ -66,4 +66,4 @@ def _open_segments(
 
 
 def _contains(fd: int, pieces: list[SegmentBytes]) -> bool:
-    return all(os.pread(fd, len(each.data), each.position) == each.data for each in pieces)
+    return all(os.pread(fd, len(piece.data), piece.position) == piece.data for piece in pieces)

@@ -47,8 +47,8 @@ async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
 
 async def _addresses(host: str) -> Sequence[str]:
     """Resolve a host. If it has only one address, return the host unchanged to preserve any IPv6 zone."""
-    found = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    names = dict.fromkeys(str(address[0]) for *_, address in sorted(found, key=lambda each: each[0]))
+    resolved = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    names = dict.fromkeys(str(address[0]) for *_, address in sorted(resolved, key=lambda each: each[0]))
     return tuple(names) if len(names) > 1 else (host,)
 
 

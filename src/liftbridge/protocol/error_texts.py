@@ -101,8 +101,8 @@ def peer_in_text(text: str) -> str:
 
 def damaged_offsets_in_text(text: str) -> tuple[int, int] | None:
     """Return the first and the last unreadable offset that the text of a DATA_LOSS error names."""
-    found = re.search(r"with the offsets (\d+) to (\d+)", text)
-    return (int(found[1]), int(found[2])) if found else None
+    match = re.search(r"with the offsets (\d+) to (\d+)", text)
+    return (int(match[1]), int(match[2])) if match else None
 
 
 _ADVICE: dict[str, str] = {

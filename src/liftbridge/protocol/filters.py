@@ -139,8 +139,8 @@ class SubscriptionFilter:
                 suffix = f".{message.partition}" if message.partition else ""
             if not self.has_subject(message.subject.removesuffix(suffix)):
                 return False
-        found = message.headers
-        return all(name in found and value in (None, found[name]) for name, value in self.headers)
+        headers = message.headers
+        return all(name in headers and value in (None, headers[name]) for name, value in self.headers)
 
     def has_subject(self, subject: str) -> bool:
         """Return whether one of the filter's subjects matches `subject`. No partition suffix is removed."""

@@ -11,7 +11,9 @@ def encode_assignments(partitions: Iterable[tuple[str, int]]) -> list[api_pb2.Pa
     by_stream: dict[str, list[int]] = {}
     for stream, partition in partitions:
         by_stream.setdefault(stream, []).append(partition)
-    return [api_pb2.PartitionAssignment(stream=name, partitions=each) for name, each in by_stream.items()]
+    return [
+        api_pb2.PartitionAssignment(stream=name, partitions=numbers) for name, numbers in by_stream.items()
+    ]
 
 
 def decode_assignments(entries: Iterable[api_pb2.PartitionAssignment]) -> frozenset[tuple[str, int]]:

@@ -175,15 +175,15 @@ def _parse_entry(words: Sequence[str]) -> TokenEntry:
             expires = datetime.strptime(time, _TIME_FORMAT).replace(tzinfo=timezone.utc).timestamp()
         except ValueError:
             raise ValueError("the time is neither `never` nor like 2027-06-30T00:00:00Z") from None
-    if found := _SHA256.fullmatch(hashed):
-        return TokenEntry(name, expires, digest=bytes.fromhex(found[1]))
-    if found := _SCRYPT.fullmatch(hashed):
-        n, r, p = cost = (int(found[1]), int(found[2]), int(found[3]))
+    if match := _SHA256.fullmatch(hashed):
+        return TokenEntry(name, expires, digest=bytes.fromhex(match[1]))
+    if match := _SCRYPT.fullmatch(hashed):
+        n, r, p = cost = (int(match[1]), int(match[2]), int(match[3]))
         if n < 2 or n & (n - 1) or not r or not p or 128 * n * r > _MAX_SCRYPT_MEMORY or p > 16:
             raise ValueError(
                 f"scrypt cannot have the cost {n}:{r}:{p}; `liftbridge token` writes {_SCRYPT_COST}"
             )
-        return TokenEntry(name, expires, cost=cost, salt=_from_base64(found[4]), key=_from_base64(found[5]))
+        return TokenEntry(name, expires, cost=cost, salt=_from_base64(match[4]), key=_from_base64(match[5]))
     raise ValueError("the hash is neither sha256:<64 hexadecimal digits> nor what `liftbridge token` writes")
 
 

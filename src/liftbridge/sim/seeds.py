@@ -78,7 +78,7 @@ class SimulationTotals:
 
     def text(self) -> str:
         """Return the totals in one line."""
-        found = f"{self.problems} found something" if self.problems else "nothing found"
+        verdict = f"{self.problems} found something" if self.problems else "nothing found"
         more = "".join(f", {count} {name}" for name, count in self.counts.items())
         done = f"{self.events} events, {self.operations} operations, {self.terms} terms, {self.acked} acked"
-        return f"{self.seeds} seeds, {done}{more}: {found}"
+        return f"{self.seeds} seeds, {done}{more}: {verdict}"

@@ -160,7 +160,7 @@ async def _wait_for(
     where: Callable[[Message], bool],
     timeout: float,  # noqa: ASYNC109 - a timeout must report the messages that arrived
 ) -> list[Message]:
-    found: list[Message] = []
+    matching: list[Message] = []
     others: list[Message] = []
     exists = False
     with anyio.move_on_after(timeout):
@@ -172,18 +172,18 @@ async def _wait_for(
             async def read(partition: int) -> None:
                 async with client.subscribe(stream, partition, start="earliest") as messages:
                     async for message in messages:
-                        (found if where(message) else others).append(message)
-                        if len(found) >= count:
+                        (matching if where(message) else others).append(message)
+                        if len(matching) >= count:
                             tasks.cancel_scope.cancel()
 
             for partition in info.partitions:
                 tasks.start_soon(read, partition)
-    if len(found) >= count:
-        return sorted(found[:count], key=lambda message: message.timestamp)
+    if len(matching) >= count:
+        return sorted(matching[:count], key=lambda message: message.timestamp)
     if not exists:
         raise AssertionError(f"there is no stream {stream!r} after {timeout:g} s")
-    summary = f"stream {stream!r} has {len(found)} of {count} messages after {timeout:g} s"
-    raise AssertionError(summary + _listed(found) + (" and others" + _listed(others) if others else ""))
+    summary = f"stream {stream!r} has {len(matching)} of {count} messages after {timeout:g} s"
+    raise AssertionError(summary + _listed(matching) + (" and others" + _listed(others) if others else ""))
 
 
 def _listed(messages: list[Message]) -> str:
@@ -191,4 +191,4 @@ def _listed(messages: list[Message]) -> str:
     shown = [
         f"{message.key!r}: {message.value!r}" if message.key else repr(message.value) for message in messages
     ]
-    return "".join(f"\n  {each}" for each in shown[-_MAX_LISTED_MESSAGES:])
+    return "".join(f"\n  {message}" for message in shown[-_MAX_LISTED_MESSAGES:])

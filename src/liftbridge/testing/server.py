@@ -133,8 +133,8 @@ def _program() -> tuple[str, ...]:
     # An editable liftbridge-client has the sources of the server, but not its dependencies.
     if not named and find_spec("liftbridge.cli") and find_spec("purerpc"):
         return COMMAND
-    if found := shutil.which(str(path_in(named or "liftbridge"))):
-        return (found,)
+    if program := shutil.which(str(path_in(named or "liftbridge"))):
+        return (program,)
     raise RuntimeError(
         f"the tests need the program {named or 'liftbridge'} as their server, and it is not found; "
         "install it in an environment of its own, as `pipx install .` in its repository does, or set "

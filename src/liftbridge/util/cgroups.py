@@ -52,8 +52,8 @@ def _directories(controller: str, memberships: Path, groups: Path) -> Iterator[P
         if controllers and controller not in controllers.split(","):  # the list is empty for cgroup v2
             continue
         group = PurePosixPath(name.lstrip("/"))
-        for each in (group, *group.parents):
-            yield groups / controllers / each
+        for ancestor in (group, *group.parents):
+            yield groups / controllers / ancestor
 
 
 def _quota(directory: Path) -> float:

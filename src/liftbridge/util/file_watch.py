@@ -27,10 +27,10 @@ FileState = tuple[int, ...]
 def state_of(path: str | PathLike[str]) -> FileState | None:
     """Return a fingerprint that changes when a file is written or replaced, or None if it is missing."""
     try:
-        found = Path(path).stat()
+        status = Path(path).stat()
     except (OSError, ValueError):
         return None
-    return (found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns)
+    return (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
 
 
 class FileChangeWatcher:

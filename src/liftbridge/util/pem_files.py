@@ -55,15 +55,15 @@ def in_order(text: str) -> str:
     """Reorder PEM text so that the server's certificate comes first, followed by its issuers."""
     blocks = _CERTIFICATE.findall(text)
     try:
-        found = [_Certificate(block, *_names(block)) for block in blocks]
+        certificates = [_Certificate(block, *_names(block)) for block in blocks]
     except ValueError:
         return text
-    issuers = {each.issuer for each in found if each.issuer != each.subject}
-    first = next((at for at, each in enumerate(found) if each.subject not in issuers), 0)
+    issuers = {each.issuer for each in certificates if each.issuer != each.subject}
+    first = next((at for at, each in enumerate(certificates) if each.subject not in issuers), 0)
     if not first:
         return text
-    ordered = [found[first]]
-    rest = found[:first] + found[first + 1 :]
+    ordered = [certificates[first]]
+    rest = certificates[:first] + certificates[first + 1 :]
     while signers := [each for each in rest if each.subject == ordered[-1].issuer]:
         ordered.append(signers[0])
         rest.remove(signers[0])

@@ -35,7 +35,11 @@ async def test_reader_waits_for_the_repair(cluster, name, caplog):
     cluster.check(name)
     assert cluster.asked[0] == ("s1" if name == "s0" else "s0")
     repairer = cluster.repairers[name]
-    assert (repairer.found["reader"], repairer.repaired_ranges, repairer.repaired_offsets) == (2, 2, 6)
+    assert (repairer.damage_by_finder["reader"], repairer.repaired_ranges, repairer.repaired_offsets) == (
+        2,
+        2,
+        6,
+    )
     assert caplog.text.count("the offsets 3 to 5 are lost") == 1
     assert caplog.text.count("the offsets 3 to 5 are repaired from s") == 1
 

@@ -107,8 +107,8 @@ class ClusterAdmin:
         state = self._controller.state
         _check_leader(state, leader)
         chosen = {
-            (each.stream_id, partition.id): partition
-            for each, partition in _selected_partitions(state, stream, partitions)
+            (record.stream_id, partition.id): partition
+            for record, partition in _selected_partitions(state, stream, partitions)
             if stream or not leader or leader in partition.replicas
         }
         new_leaders = {
@@ -139,18 +139,18 @@ class ClusterAdmin:
         for where in partitions:
             stream = state.stream_by_id(where[0])
             if stream is not None and not self._obstacle(where, leader):
-                others = (each for each in stream.partitions[where[1]].target if each != leader)
+                others = (replica for replica in stream.partitions[where[1]].target if replica != leader)
                 moves.append(PlannedReplicaMove(stream.name, where[1], (leader, *others)))
         return placed_by_hand(state, moves)
 
     def _possible_changes(self, new_leaders: Mapping[PartitionKey, str]) -> list[LeaderChange]:
         """Return the wanted leader changes that are still pending and can be made now."""
-        found = []
+        changes = []
         for where, leader in new_leaders.items():
             partition = self._partition(where)
             if partition is not None and partition.leader != leader and not self._obstacle(where, leader):
-                found.append(LeaderChange(*where, partition.epoch, leader))
-        return found
+                changes.append(LeaderChange(*where, partition.epoch, leader))
+        return changes
 
     async def _change_leaders(self, changes: Sequence[LeaderChange]) -> None:
         """Transfer the leadership of the partitions that have a live leader.
@@ -176,7 +176,7 @@ class ClusterAdmin:
 
         An empty leader in `new_leaders` means that any leader is acceptable.
         """
-        found = []
+        results = []
         streams: dict[uuid.UUID, list[int]] = {}
         for where, new_leader in new_leaders.items():
             stream = self._controller.state.stream_by_id(where[0])
@@ -190,7 +190,7 @@ class ClusterAdmin:
                 )
             else:
                 streams.setdefault(where[0], []).append(where[1])
-            found.append(
+            results.append(
                 ElectedLeader(
                     stream=stream.name, partition=partition.id, leader=partition.leader, refusal=reason
                 )
@@ -201,7 +201,7 @@ class ClusterAdmin:
                     stream = self._controller.state.stream_by_id(stream_id)
                     if stream is not None:
                         nursery.start_soon(self._readiness.wait, stream, partitions)
-        return found
+        return results
 
     def _obstacle(self, where: PartitionKey, leader: str) -> str:
         """Return why `leader` cannot lead a partition without data loss, or "" if it can.
@@ -242,8 +242,8 @@ class ClusterAdmin:
         state = self._controller.state
         _check_leader(state, leader)
         chosen = {
-            (each.stream_id, partition.id): partition.epoch
-            for each, partition in _selected_partitions(state, stream, partitions)
+            (record.stream_id, partition.id): partition.epoch
+            for record, partition in _selected_partitions(state, stream, partitions)
             if not partition.leader
         }
         if chosen and leader:
@@ -278,10 +278,10 @@ class ClusterAdmin:
                 def operation(
                     state: ClusterState, proposed_moves: list[PlannedReplicaMove] = proposed_moves
                 ) -> ReassignPartitionsOperation | None:
-                    found = decide(state)
-                    proposed_moves += [move for move, _ in found]
+                    moves = decide(state)
+                    proposed_moves += [move for move, _ in moves]
                     return (
-                        ReassignPartitionsOperation(tuple(change for _, change in found)) if found else None
+                        ReassignPartitionsOperation(tuple(change for _, change in moves)) if moves else None
                     )
 
                 outcome = await self._controller.change(operation)
@@ -357,9 +357,9 @@ class ClusterAdmin:
             # Check this before any messages are lost: the removal is refused if too few brokers remain.
             if reason := lack_of_brokers(broker, state.streams.values(), state.registry):
                 raise refusal(broker, reason)
-            found = stranded(broker, state.streams.values(), state.registry)
-            chosen.update({(stream.stream_id, partition.id): "" for stream, partition in found})
-            changes = abandoned(state, broker, found)
+            stranded_partitions = stranded(broker, state.streams.values(), state.registry)
+            chosen.update({(stream.stream_id, partition.id): "" for stream, partition in stranded_partitions})
+            changes = abandoned(state, broker, stranded_partitions)
             return ReassignPartitionsOperation(changes) if changes else None
 
         await self._controller.change(operation)

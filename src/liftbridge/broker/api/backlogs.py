@@ -99,11 +99,11 @@ class BacklogLookup:
             answer = await self._requests.ask(leader, COUNT, query, REQUEST_TIMEOUT)
             if isinstance(answer, NoResponse):
                 return False
-            for position, each in zip(part, answer.backlogs, strict=True):
+            for position, backlog in zip(part, answer.backlogs, strict=True):
                 estimate = backlogs[position]
-                messages = each.messages if each.messages >= 0 else estimate.messages
-                lost = max(each.lost, estimate.lost)
-                backlogs[position] = Backlog(messages, lost, each.oldest_offset, each.oldest_time)
+                messages = backlog.messages if backlog.messages >= 0 else estimate.messages
+                lost = max(backlog.lost, estimate.lost)
+                backlogs[position] = Backlog(messages, lost, backlog.oldest_offset, backlog.oldest_time)
             return True
 
         await self._for_leaders(asked, ask)
@@ -142,25 +142,27 @@ class BacklogLookup:
     # -- the leader's side -------------------------------------------------------------------------------
 
     async def _forget_own(self, request: positions_pb2.ForgetLosses) -> None:
-        for each in request.positions:
-            if (partition := self._streams.partition(each.stream, each.partition)) is not None:
-                self._losses.forget(each.group, partition)
+        for position in request.positions:
+            if (partition := self._streams.partition(position.stream, position.partition)) is not None:
+                self._losses.forget(position.group, partition)
 
     async def _answer_count(self, query: positions_pb2.BacklogQuery) -> positions_pb2.Backlogs:
         answer = positions_pb2.Backlogs()
         reads: list[Callable[[], None]] = []
-        async for each in in_slices(query.positions):
+        async for position in in_slices(query.positions):
             backlog = answer.backlogs.add(messages=-1)
-            partition = self._streams.partition(each.stream, each.partition)
+            partition = self._streams.partition(position.stream, position.partition)
             if partition is None or (bounds := partition.replica_log.bounds) is None:
                 continue
-            if each.group:
-                backlog.lost = self._losses.count(each.group, partition, _removed(each.offset, bounds[0]))
-            offsets = range(max(bounds[0], each.offset + 1), partition.replica_log.high_watermark + 1)
+            if position.group:
+                backlog.lost = self._losses.count(
+                    position.group, partition, _removed(position.offset, bounds[0])
+                )
+            offsets = range(max(bounds[0], position.offset + 1), partition.replica_log.high_watermark + 1)
             if offsets and partition.state is ReplicaState.LEADING and partition.replica_log.is_open:
-                skipped = self._state.skipped_offsets(each.group, each.stream, each.partition)
+                skipped = self._state.skipped_offsets(position.group, position.stream, position.partition)
                 reads.append(partial(_count, backlog, partition.log, offsets, skipped))
-                if each.group:
+                if position.group:
                     reads.append(partial(_find_oldest, backlog, partition.log, offsets, skipped))
 
         def read_all() -> None:
@@ -176,7 +178,7 @@ class BacklogLookup:
 def _count(backlog: positions_pb2.Backlog, log: Log, offsets: range, skipped: Collection[int]) -> None:
     """Set the number of messages in `backlog`. Blocks."""
     if (count := count_messages(log, offsets.start, offsets.stop)) is not None:
-        omitted = sum(count_messages(log, each, each + 1) or 0 for each in skipped if each in offsets)
+        omitted = sum(count_messages(log, offset, offset + 1) or 0 for offset in skipped if offset in offsets)
         backlog.messages = max(0, count - omitted)
 
 

@@ -148,7 +148,7 @@ class ApiServicer(PublishServicer):
             partitions=input_message.partitions,
             settings=settings_of_request(input_message),
         )
-        if with_comma := [each for each in stream.subjects if "," in each]:
+        if with_comma := [subject for subject in stream.subjects if "," in subject]:
             logger.warning(
                 "stream %s records the single NATS subject %s: the comma is part of it, not a separator",
                 shown(stream.name),
@@ -211,7 +211,7 @@ class ApiServicer(PublishServicer):
 
     def _serves_stream(self, name: str) -> bool:
         """Return whether this server has a replica of a stream that clients may use without a majority."""
-        return any(not each.cut_off for each in self._streams.of_stream(name))
+        return any(not partition.cut_off for partition in self._streams.of_stream(name))
 
     def _refuse_if_cut_off(self) -> None:
         if self._fitness.cut_off is not None:

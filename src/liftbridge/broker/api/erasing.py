@@ -99,7 +99,7 @@ class EraseHandler:
         if request.key:
             offsets, unsearched = await self._find_key(request, context.deadline)
         empty = set(offsets).intersection(self._resolve(request)[1].erasures.offsets)
-        if new := [each for each in offsets if each not in empty]:
+        if new := [offset for offset in offsets if offset not in empty]:
             empty.update(await self._commit(request, new, context))
         stream, metadata = self._resolve(request)
         response = cluster_pb2.DeleteMessagesResponse(
@@ -173,19 +173,23 @@ class EraseHandler:
         answers = await self._search_replicas(stream, metadata, request.key, deadline)
         if self._resolve(request)[1].leader_epoch != metadata.leader_epoch:
             raise MetadataError(Reason.UNAVAILABLE, "nothing was erased: the leader has changed; try again")
-        found = sorted({offset for each in answers.values() for offset in each.offsets})[-MAX_AT_ONCE:]
+        offsets = sorted({offset for searched in answers.values() for offset in searched.offsets})[
+            -MAX_AT_ONCE:
+        ]
         listed = set(metadata.erasures.keys)
-        found = (
-            found
-            or sorted(each for each in metadata.erasures.offsets if erased_key(request.key, each) in listed)[
-                -1:
-            ]
+        offsets = (
+            offsets
+            or sorted(
+                offset for offset in metadata.erasures.offsets if erased_key(request.key, offset) in listed
+            )[-1:]
         )
-        unsearched = {broker: each.hindrance for broker, each in answers.items() if each.hindrance}
-        for broker, each in answers.items():
-            if each.set_aside and not found:  # an erasure would have deleted them
-                unsearched[broker] = f"the messages in {each.set_aside} are not searched, so delete them"
-        return found, unsearched
+        unsearched = {
+            broker: searched.hindrance for broker, searched in answers.items() if searched.hindrance
+        }
+        for broker, result in answers.items():
+            if result.set_aside and not offsets:  # an erasure would have deleted them
+                unsearched[broker] = f"the messages in {result.set_aside} are not searched, so delete them"
+        return offsets, unsearched
 
     async def _search_replicas(
         self, stream: StreamRecord, metadata: PartitionRecord, key: bytes, deadline: float
@@ -208,7 +212,7 @@ class EraseHandler:
             text = f"nothing was erased: {metadata.leader} cannot search for the key, because {reason}"
             raise MetadataError(Reason.FAILED_PRECONDITION, f"{text}; see `liftbridge cluster status`")
         if not answers[metadata.leader].offsets:
-            answers |= await search([each for each in metadata.replicas if each != metadata.leader])
+            answers |= await search([broker for broker in metadata.replicas if broker != metadata.leader])
         return answers
 
     async def copy_erasures(
@@ -230,7 +234,7 @@ class EraseHandler:
             stream=stream.name, stream_id=str(stream.stream_id), partition=partition
         )
         remembered = set(self._resolve(request)[1].erasures.offsets)
-        unerased = [each for each in offsets if each not in remembered]
+        unerased = [offset for offset in offsets if offset not in remembered]
         for first in range(0, len(unerased), MAX_AT_ONCE):
             new = sorted(unerased[first : first + MAX_AT_ONCE])
             plan = await self._plan(request, new)
@@ -306,7 +310,7 @@ class EraseHandler:
         states = {}
         if metadata.erasures.offsets and len(metadata.erasures.offsets) + len(offsets) > KEPT:
             states = await self._states(stream, metadata, (), 0)
-        confirmed = min((each.confirmed for each in states.values()), default=0)
+        confirmed = min((state.confirmed for state in states.values()), default=0)
         ids = ids_at(plan.ids, offsets) if self._controller.state.in_effect(ERASED_IDS_LEVEL) else ()
         return EraseMessagesOperation(
             stream.name,
@@ -332,9 +336,9 @@ class EraseHandler:
         # A slow server learns of the erasure late, but is worth waiting for.
         registry = self._controller.state.registry
         slow = (
-            each
-            for each in metadata.replicas
-            if registry.alive(each) and registry.impairment(each).is_slowness
+            broker
+            for broker in metadata.replicas
+            if registry.alive(broker) and registry.impairment(broker).is_slowness
         )
         return (
             dict.fromkeys(metadata.replicas, silent)
@@ -369,7 +373,7 @@ class EraseHandler:
         ids = filter(None, map(log.deduplication.id_at, question.offsets))
         plan = internal_pb2.ErasurePlan(
             leads=True,
-            ids=[ERASED_ID.pack(*each) for each in ids],
+            ids=[ERASED_ID.pack(*erased_id) for erased_id in ids],
             leader_epoch=partition.metadata.leader_epoch,
             high_watermark=partition.replica_log.high_watermark,
         )
@@ -431,7 +435,9 @@ class EraseHandler:
 def _newest_offsets(log: Log, key: bytes, last: int) -> list[int]:
     """Return as many offsets of a key as one erasure can list, the newest first. Blocks."""
     linked = log.keys is not None and log.keys.newest(key) >= 0
-    return [each.offset for each in islice(stored_messages(log, key, last, 0, linked=linked), MAX_AT_ONCE)]
+    return [
+        message.offset for message in islice(stored_messages(log, key, last, 0, linked=linked), MAX_AT_ONCE)
+    ]
 
 
 def _check_keys(log: Log, offsets: Sequence[int], floor: int, plan: internal_pb2.ErasurePlan) -> None:
@@ -445,7 +451,7 @@ def _check_keys(log: Log, offsets: Sequence[int], floor: int, plan: internal_pb2
         plan.refusal = f"the messages of the keys cannot be checked: {error}"
         return
     if log.options.compact or log.compacted_end:
-        plan.keys.extend(erased_key(*each) for each in emptied.items())
+        plan.keys.extend(erased_key(*erasure) for erasure in emptied.items())
 
 
 def _empty_offsets(log: Log, offsets: Sequence[int]) -> list[int]:
@@ -457,4 +463,4 @@ def _empty_offsets(log: Log, offsets: Sequence[int]) -> list[int]:
         except CorruptBatchError:
             return True
 
-    return [each for each in offsets if not has(each)]
+    return [offset for offset in offsets if not has(offset)]

@@ -106,50 +106,50 @@ async def _describe_local(partition: PartitionReplica, offset: int) -> _Response
         return _unknown(partition.offline_reason or closed)
     log = replica_log.log
     try:
-        found = await trio.to_thread.run_sync(_read, log, offset)
+        response = await trio.to_thread.run_sync(_read, log, offset)
     except (OSError, LogError, LogFormatError) as error:
         return _unknown(f"its log cannot be read: {error}")
-    (copy,) = found.replicas
+    (copy,) = response.replicas
     copy.next = log.next_offset
     if copy.state == "stored":
         copy.synced = offset < log.synced_offset
         copy.synced_time = replica_log.sync_times.time_of(offset)
-        found.committed_time = replica_log.commit_times.time_of(offset)
-    found.committed = offset <= replica_log.high_watermark
+        response.committed_time = replica_log.commit_times.time_of(offset)
+    response.committed = offset <= replica_log.high_watermark
     if offset in partition.metadata.erasures.offsets:
-        found.state = "erased"
+        response.state = "erased"
     elif offset < partition.metadata.purged:
-        found.state = "purged"
-    return found
+        response.state = "purged"
+    return response
 
 
 def _read(log: Log, offset: int) -> _Response:
     """Describe what a log holds at an offset. Blocks. Raises OSError, LogError and LogFormatError."""
-    found = _Response()
-    copy = found.replicas.add()
+    response = _Response()
+    copy = response.replicas.add()
     if offset >= log.next_offset:
-        found.state = copy.state = "behind"
-        return found
+        response.state = copy.state = "behind"
+        return response
     try:
         digests, _, _ = log.reader.digests(offset, offset + 1, 1 << 20)
         frame, _ = log.reader.read_frames(offset, offset + 1, b"")
         batch = log.reader.batch_with(offset) if digests else None
     except CorruptBatchError as error:
-        found.state = copy.state = "damaged"
+        response.state = copy.state = "damaged"
         copy.reason = error.reason
-        return found
+        return response
     if batch is None:
-        found.state = "removed" if offset < log.start_offset else "empty"
+        response.state = "removed" if offset < log.start_offset else "empty"
         copy.state = "absent"
-        return found
-    found.state = "stored" if frame else "expired"
+        return response
+    response.state = "stored" if frame else "expired"
     copy.state = "stored"
     copy.digest = digests[8:]
     copy.file, copy.position, header = batch[0].name, batch[1], parse_batch_header(batch[2])
     if frame:
         message = api_pb2.Message.FromString(frame[PREFIX_SIZE:])
         headers = {name: value for name, value in message.headers.items() if name not in ADDED_HEADERS}
-        found.message.CopyFrom(
+        response.message.CopyFrom(
             cluster_pb2.MessageFacts(
                 subject=message.subject,
                 timestamp=message.timestamp,
@@ -165,7 +165,7 @@ def _read(log: Log, offset: int) -> _Response:
                 encrypted=header.encrypted,
             )
         )
-    return found
+    return response
 
 
 def _merge_responses(metadata: PartitionRecord, answers: Mapping[str, _Response], offset: int) -> _Response:

@@ -67,7 +67,9 @@ class GroupAdmin:
             if group is not None or name in stored.by_group:
                 places[name] = dict.fromkeys(() if group is None else self._subscribed_partitions(group))
                 places[name].update(with_unread(self._state, stored.by_group.get(name, {})))
-        bounds = await self._offsets.bounds({stream for each in places.values() for stream, _ in each})
+        bounds = await self._offsets.bounds(
+            {stream for group_places in places.values() for stream, _ in group_places}
+        )
         # If a group has no stored position in a stream, its lag is unknown, because the start position is
         # chosen by the clients.
         begun = {(name, stream) for name, (stream, _) in stored.commit_ns}
@@ -159,8 +161,8 @@ class GroupAdmin:
             entry.after = await self._target(request, where, bounds.get(where, OffsetRange(0, 0))) - 1
         if not request.dry_run:
             positions = {
-                (each.stream, each.partition): each.after if each.after >= 0 else FROM_OLDEST
-                for each in response.positions
+                (position.stream, position.partition): position.after if position.after >= 0 else FROM_OLDEST
+                for position in response.positions
             }
             await clear_skips(self._controller, request.group, lambda where, _: where in positions)
             await self._replace_positions(request.group, positions)
@@ -330,12 +332,14 @@ def with_unread(
     state: ClusterState, positions: Mapping[StreamPartition, int]
 ) -> dict[StreamPartition, int | None]:
     """Return a group's positions, plus None for each partition of the same streams that it has not read."""
-    found: dict[StreamPartition, int | None] = {}
+    all_positions: dict[StreamPartition, int | None] = {}
     for name in {stream for stream, _ in positions}:
         stream = state.streams.get(name)
-        found.update(((name, each.id), None) for each in (() if stream is None else stream.partitions))
-    found.update(positions)
-    return found
+        all_positions.update(
+            ((name, partition.id), None) for partition in (() if stream is None else stream.partitions)
+        )
+    all_positions.update(positions)
+    return all_positions
 
 
 def reader_position(where: StreamPartition, position: int | None, group: str) -> ReaderPosition:

@@ -93,7 +93,9 @@ class GroupLagMonitor:
         self._active_at.update(dict.fromkeys(self._state.groups, now))
         stored = await self._own_positions()
         readers = await self._readers(stored)
-        bounds = await self._offsets.bounds({each.where[0] for each in readers} & self._state.streams.keys())
+        bounds = await self._offsets.bounds(
+            {reader.where[0] for reader in readers} & self._state.streams.keys()
+        )
         backlogs = await self._backlogs.after(readers, bounds)
         owners = {name: owners_of(self._state.groups.get(name)) async for name in in_slices(stored.by_group)}
         progress = []
@@ -107,14 +109,14 @@ class GroupLagMonitor:
     def stuck_groups(self) -> list[cluster_pb2.StuckGroup]:
         return [
             cluster_pb2.StuckGroup(
-                group=each.position.group,
-                stream=each.position.where[0],
-                partition=each.position.where[1],
-                consumer=each.owner,
-                offset=each.backlog.oldest_offset,
+                group=progress.position.group,
+                stream=progress.position.where[0],
+                partition=progress.position.where[1],
+                consumer=progress.owner,
+                offset=progress.backlog.oldest_offset,
                 seconds=int(seconds),
             )
-            for each, seconds in self._detector.stuck[:MAX_STUCK_LISTED]
+            for progress, seconds in self._detector.stuck[:MAX_STUCK_LISTED]
         ]
 
     def add_metrics(self, families: MetricFamilies, limit: int) -> None:
@@ -129,12 +131,12 @@ class GroupLagMonitor:
         )
         lost = families.gauge("group_lost_messages", "Messages that retention or a purge removed unread.")
         stuck = families.gauge("group_stuck", "1 if a member has left a message waiting for minutes.")
-        stuck_positions = {each.position for each, _ in self._detector.stuck}
-        largest = max((each.backlog.messages for each in self.current), default=0)
+        stuck_positions = {progress.position for progress, _ in self._detector.stuck}
+        largest = max((progress.backlog.messages for progress in self.current), default=0)
 
-        def severity(each: GroupProgress) -> int:
-            is_urgent = each.backlog.lost > 0 or each.position in stuck_positions
-            return each.backlog.messages + (largest + 1 if is_urgent else 0)
+        def severity(progress: GroupProgress) -> int:
+            is_urgent = progress.backlog.lost > 0 or progress.position in stuck_positions
+            return progress.backlog.messages + (largest + 1 if is_urgent else 0)
 
         for position, backlog, _, commit_ns in families.worst("group", self.current, limit, severity):
             labels = {

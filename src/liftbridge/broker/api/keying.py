@@ -132,7 +132,7 @@ class StreamKeying:
             )
 
         while left:
-            found = await self._requests.ask_leaders(
+            responses = await self._requests.ask_leaders(
                 stream.name,
                 sorted(left),
                 CHECK_KEYS,
@@ -141,18 +141,18 @@ class StreamKeying:
                 is_final=lambda numbers, answer: len(answer.partitions) == len(numbers),
                 prepare=resume_paused,
             )
-            if found.pending:
-                text = f"the leader of partition {min(found.pending)} does not answer"
+            if responses.pending:
+                text = f"the leader of partition {min(responses.pending)} does not answer"
                 raise MetadataError(
                     Reason.FAILED_PRECONDITION, f"{refusal}: {text}; see `liftbridge cluster status`"
                 )
-            for each in (each for answer in found.answers for each in answer.partitions):
-                if each.problem:
-                    text = f"{refusal}: in partition {each.partition}, {each.problem}"
+            for result in (each for answer in responses.answers for each in answer.partitions):
+                if result.problem:
+                    text = f"{refusal}: in partition {result.partition}, {result.problem}"
                     raise MetadataError(Reason.FAILED_PRECONDITION, text)
-                checked[each.partition] = each.offset
-                if each.complete:
-                    left.remove(each.partition)
+                checked[result.partition] = result.offset
+                if result.complete:
+                    left.remove(result.partition)
 
     async def _answer(self, question: internal_pb2.KeyCheckQuestion) -> internal_pb2.KeyCheckAnswer:
         await self._controller.consensus.wait_applied(question.applied)

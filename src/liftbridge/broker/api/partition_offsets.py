@@ -68,20 +68,20 @@ class PartitionOffsetLookup:
         response = await self._describe(
             cluster_pb2.DescribeStreamsRequest(streams=names, omit_oldest_time=True)
         )
-        found = {}
-        async for each in in_slices(response.streams):
+        ranges = {}
+        async for described in in_slices(response.streams):
             for partition, first, committed in zip(
-                each.partitions, each.first, each.high_watermark, strict=True
+                described.partitions, described.first, described.high_watermark, strict=True
             ):
                 if first >= 0:
-                    found[each.stream, partition] = OffsetRange(first, committed + 1)
-        return found
+                    ranges[described.stream, partition] = OffsetRange(first, committed + 1)
+        return ranges
 
     async def bounds_of(self, places: Collection[StreamPartition]) -> dict[StreamPartition, OffsetRange]:
         """Return offset ranges as `bounds` does, resuming paused partitions where necessary."""
         names = {stream for stream, _ in places}
-        found = await self.bounds(names)
-        paused = [where for where in places if where not in found and self._state.partition(*where).paused]
+        ranges = await self.bounds(names)
+        paused = [where for where in places if where not in ranges and self._state.partition(*where).paused]
         limiter = trio.CapacityLimiter(RESUMES_AT_ONCE)
 
         async def resume(name: str, number: int) -> None:
@@ -93,7 +93,7 @@ class PartitionOffsetLookup:
         async with trio.open_nursery() as nursery:
             for where in paused:
                 nursery.start_soon(resume, *where)
-        return await self.bounds(names) if paused else found
+        return await self.bounds(names) if paused else ranges
 
     def local_high_watermark(self, where: StreamPartition) -> int | None:
         """Return the high watermark of this server's replica, even if it is paused."""

@@ -260,9 +260,9 @@ def _check_worker(request: pb.Open | pb.ExtendRequest) -> None:
         raise _invalid(f"lease_ms is {request.lease_ms}; it must be from {MIN_LEASE_MS} to {MAX_LEASE_MS}")
     if len(request.working) > MAX_OFFSETS:
         raise _invalid(f"`working` has {len(request.working)} jobs; at most {MAX_OFFSETS} are allowed")
-    for each in request.working:
-        if each.offset < 0 or each.delivery > MAX_DELIVER:
+    for job in request.working:
+        if job.offset < 0 or job.delivery > MAX_DELIVER:
             raise _invalid(
-                f"invalid job: `working` has offset {each.offset} with delivery {each.delivery}; the offset "
+                f"invalid job: `working` has offset {job.offset} with delivery {job.delivery}; the offset "
                 f"must not be negative, and the delivery count must be at most {MAX_DELIVER}"
             )

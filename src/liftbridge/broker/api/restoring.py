@@ -245,8 +245,8 @@ class RestoreHandler:
                 await self._pausing.set_readonly(stream.name, (), readonly=True)
             with trio.move_on_after(LEADER_TIMEOUT):
                 await self._readiness.wait(self._controller.state.stream(stream.name))
-            found = await self._describe(cluster_pb2.DescribeStreamsRequest(streams=[stream.name]))
-            ends = [offset for each in found.streams for offset in each.next]
+            described = await self._describe(cluster_pb2.DescribeStreamsRequest(streams=[stream.name]))
+            ends = [offset for each in described.streams for offset in each.next]
             if len(ends) < len(stream.partitions) or -1 in ends:
                 name = shown(stream.name)
                 text = f"partitions of stream {name} have no leader; see `liftbridge cluster status`"
@@ -258,8 +258,8 @@ class RestoreHandler:
             raise
 
     async def _delete(self, stream: StreamRecord) -> None:
-        found = self._controller.state.streams.get(stream.name)
-        if found is not None and found.stream_id == stream.stream_id:
+        current = self._controller.state.streams.get(stream.name)
+        if current is not None and current.stream_id == stream.stream_id:
             await self._controller.catalog.delete_stream(stream.name)
 
     async def store(self, request: cluster_pb2.RestoreMessagesRequest) -> int:

@@ -243,16 +243,18 @@ class ApiService(BaseServerService):
         await self._connections.rpc.shutdown(SHUTDOWN_GRACE_PERIOD)
 
     def problems(self) -> list[ServerProblem]:
-        return [problem for found in self._queue_problems().values() for problem in found[:MAX_REPORTED]]
+        return [
+            problem for problems in self._queue_problems().values() for problem in problems[:MAX_REPORTED]
+        ]
 
     def _queue_problems(self) -> dict[str, list[ServerProblem]]:
         return by_cause(self._partitions.streams, () if self._queues is None else self._queues.loaded())
 
-    def add_metrics(self, found: MetricFamilies) -> None:
-        add_problem_metrics(found, self._queue_problems())
+    def add_metrics(self, metrics: MetricFamilies) -> None:
+        add_problem_metrics(metrics, self._queue_problems())
         if self._queues is not None:
-            self._queues.add_metrics(found)
+            self._queues.add_metrics(metrics)
         if self._forwarder is not None:
-            self._forwarder.add_metrics(found)
+            self._forwarder.add_metrics(metrics)
         if self._group_lags is not None:
-            self._group_lags.add_metrics(found, self._services.config.http.metrics_max_partitions)
+            self._group_lags.add_metrics(metrics, self._services.config.http.metrics_max_partitions)

@@ -118,7 +118,7 @@ def _warn_about_inherited_limits(stream: StreamRecord, log: LogOptions) -> list[
 
 def warn_about_replicas(state: ClusterState, stream: StreamRecord) -> list[str]:
     """Return a warning if a keyed stream has one replica, although the cluster has several servers."""
-    servers = sum(each.state is not BrokerState.REMOVED for each in state.brokers.values())
+    servers = sum(broker.state is not BrokerState.REMOVED for broker in state.brokers.values())
     if servers < 2 or not is_unreplicated_store(stream):
         return []
     return [
@@ -218,7 +218,7 @@ class StreamAdmin:
         """Return a warning for each server that lacks the space to apply the size limits of a stream."""
         state = self._controller.state
         reachable = {self._controller.broker, *self._requests.linked()}  # others would only delay the edit
-        servers = sorted(reachable & {name for each in stream.partitions for name in each.replicas})
+        servers = sorted(reachable & {name for partition in stream.partitions for name in partition.replicas})
         answers = await self._requests.ask_all(
             filter(state.registry.alive, servers),
             TRY_RETENTION,
@@ -288,9 +288,9 @@ class StreamAdmin:
         stream = state.stream(stream.name)
         active = [metadata.id for metadata in stream.partitions if not metadata.paused]
         question = partial(about_partitions, state, stream)
-        found = await self._requests.ask_leaders(stream.name, active, READY, question, LEADER_TIMEOUT)
-        silent = {state.partition(stream.name, number).leader for number in found.pending} - {""}
-        return sorted(silent), [line for answer in found.answers for line in answer.splitlines()]
+        responses = await self._requests.ask_leaders(stream.name, active, READY, question, LEADER_TIMEOUT)
+        silent = {state.partition(stream.name, number).leader for number in responses.pending} - {""}
+        return sorted(silent), [line for answer in responses.answers for line in answer.splitlines()]
 
     async def _wait_applied(self, stream: StreamRecord) -> None:
         with trio.move_on_after(APPLY_TIMEOUT):
@@ -314,9 +314,9 @@ class StreamAdmin:
                     f"nothing was removed: {where} cannot be searched: {position.error}",
                 )
         purges = tuple(
-            PartitionPurgePoint(each.partition, each.before, each.leader_epoch)
-            for each in positions
-            if each.before > each.first
+            PartitionPurgePoint(position.partition, position.before, position.leader_epoch)
+            for position in positions
+            if position.before > position.first
         )
         if purges and not request.dry_run:
             changed = await self._controller.propose(
@@ -326,9 +326,9 @@ class StreamAdmin:
             await self._wait_applied(changed)
         return [
             cluster_pb2.PurgedPartition(
-                partition=each.partition, first=each.before, removed=each.before - each.first
+                partition=position.partition, first=position.before, removed=position.before - position.first
             )
-            for each in positions
+            for position in positions
         ]
 
     async def _plan(self, stream: StreamRecord, limits: _PurgeLimits) -> Sequence[internal_pb2.PurgePosition]:
@@ -340,7 +340,7 @@ class StreamAdmin:
                 if state.partition(stream.name, number).paused:
                     await self._pausing.resumed(stream.name, number)
 
-        found = await self._requests.ask_leaders(
+        responses = await self._requests.ask_leaders(
             stream.name,
             limits.by_partition,
             PLAN_PURGE,
@@ -355,14 +355,14 @@ class StreamAdmin:
             is_final=lambda numbers, answer: len(answer.partitions) == len(numbers),
             prepare=resume_paused,
         )
-        if found.pending:
-            missing = min(found.pending)
+        if responses.pending:
+            missing = min(responses.pending)
             where = f"partition {missing} of stream {stream.name!r}"
             raise leader_unavailable(
                 "nothing was removed", where, state.partition(stream.name, missing).leader
             )
-        positions = (each for answer in found.answers for each in answer.partitions)
-        return sorted(positions, key=lambda each: each.partition)
+        positions = (position for answer in responses.answers for position in answer.partitions)
+        return sorted(positions, key=lambda position: position.partition)
 
     async def _answer_plan(self, question: internal_pb2.PurgeQuestion) -> internal_pb2.PurgeAnswer:
         """Report the purge limits of locally led partitions."""

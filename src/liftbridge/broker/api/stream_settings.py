@@ -17,21 +17,21 @@ from liftbridge.protocol.stream_settings import FIELDS, SETTINGS
 
 def settings_in_effect(stream: StreamRecord, settings: PartitionSettings) -> cluster_pb2.StreamSettings:
     """Return the effective settings of a stream, given this server's settings for its partitions."""
-    found = in_effect(stream, settings).given()
+    values = in_effect(stream, settings).given()
     return cluster_pb2.StreamSettings(
-        **{FIELDS[name].name: value for name, value in found.items()},
+        **{FIELDS[name].name: value for name, value in values.items()},
         own=[FIELDS[name].name for name in settings.own],
     )
 
 
 def requested_settings(message: cluster_pb2.StreamSettings) -> StreamSettings:
     """Return the settings in a request. As in CreateStream, -1 means no limit."""
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for name, setting in SETTINGS.items():
         if message.HasField(name):
             value = getattr(message, name)
-            found[setting.field] = 0 if value == -1 and setting.unlimited else value
-    return StreamSettings(**found)
+            values[setting.field] = 0 if value == -1 and setting.unlimited else value
+    return StreamSettings(**values)
 
 
 def requested_resets(names: Iterable[str]) -> tuple[str, ...]:

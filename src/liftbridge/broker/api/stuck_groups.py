@@ -51,11 +51,13 @@ class StuckGroupDetector:
     def observe(self, progress: Sequence[GroupProgress], elapsed: float) -> None:
         """Update `stuck` from all positions, `elapsed` seconds after the previous call."""
         waiting = [
-            each._replace(owner=each.owner or self._stalled_owners.get(each.position, ""))
-            for each in progress
-            if each.backlog.oldest_ns and each.position.offset != NO_POSITION
+            partition._replace(owner=partition.owner or self._stalled_owners.get(partition.position, ""))
+            for partition in progress
+            if partition.backlog.oldest_ns and partition.position.offset != NO_POSITION
         ]
-        busy = {(each.position.group, each.owner) for each in waiting if self._is_busy(each)}
+        busy = {
+            (partition.position.group, partition.owner) for partition in waiting if self._is_busy(partition)
+        }
         waited = {}
         for position, _, owner, _ in waiting:
             if position not in self._waited or (position.group, owner) in busy:
@@ -63,10 +65,18 @@ class StuckGroupDetector:
             else:
                 waited[position] = self._waited[position] + (elapsed if owner else 0.0)
         self._waited = waited
-        self._stalled_owners = {each.position: each.owner for each in waiting if waited[each.position]}
+        self._stalled_owners = {
+            partition.position: partition.owner for partition in waiting if waited[partition.position]
+        }
         self._offsets = {(group, where): offset for where, offset, group in waited}
-        stuck = [each for each in waiting if each.owner and waited[each.position] >= STUCK_SECONDS]
-        self.stuck = sorted(((each, waited[each.position]) for each in stuck), key=lambda pair: -pair[1])
+        stuck = [
+            partition
+            for partition in waiting
+            if partition.owner and waited[partition.position] >= STUCK_SECONDS
+        ]
+        self.stuck = sorted(
+            ((partition, waited[partition.position]) for partition in stuck), key=lambda pair: -pair[1]
+        )
 
     def _is_busy(self, progress: GroupProgress) -> bool:
         where, offset, group = progress.position

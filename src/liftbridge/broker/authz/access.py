@@ -141,10 +141,10 @@ class AccessControlService(BaseServerService):
         if len(idle) > MAX_NOTICES:
             yield f"{len(idle) - MAX_NOTICES} more lines of the policy can never apply"
 
-    def add_metrics(self, found: MetricFamilies) -> None:
+    def add_metrics(self, metrics: MetricFamilies) -> None:
         text = "When a certificate expires, seconds since 1970, by the key that names its file."
-        expiry = found.gauge("certificate_expiry_seconds", text)
-        for key, certificate in self.certificates.found.items():
+        expiry = metrics.gauge("certificate_expiry_seconds", text)
+        for key, certificate in self.certificates.by_key.items():
             expiry.add(certificate.ends.timestamp(), key=key)
 
 

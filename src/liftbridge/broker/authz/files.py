@@ -63,10 +63,12 @@ class PolicyRules:
 
 def read_model(path: Path) -> CasbinModel:
     """Read a model file. Raises AuthzFileError if it is unreadable, invalid or not supported."""
-    found = _definitions(path)
-    (request_line, request_text), (rule_line, rule_text) = (_needed(path, found, name) for name in ("r", "p"))
-    effect_line, effect_text = _needed(path, found, "e")
-    matcher_line, matcher = _needed(path, found, "m")
+    definitions = _definitions(path)
+    (request_line, request_text), (rule_line, rule_text) = (
+        _needed(path, definitions, name) for name in ("r", "p")
+    )
+    effect_line, effect_text = _needed(path, definitions, "e")
+    matcher_line, matcher = _needed(path, definitions, "m")
     request = _fields(path, request_line, request_text)
     if len(request) != 3:
         raise AuthzFileError(
@@ -79,9 +81,9 @@ def read_model(path: Path) -> CasbinModel:
     except ValueError:
         known = "; ".join(item.value for item in PolicyEffect)
         raise AuthzFileError(f"{path} line {effect_line}: unknown effect; the effects are: {known}") from None
-    roles = tuple(name for name in found if name.startswith("g"))
+    roles = tuple(name for name in definitions if name.startswith("g"))
     for name in roles:
-        line, text = found[name]
+        line, text = definitions[name]
         if "".join(text.split()) != "_,_":
             raise AuthzFileError(
                 f"{path} line {line}: this server supports no domains in role definitions; write {name} = "
@@ -90,11 +92,11 @@ def read_model(path: Path) -> CasbinModel:
     return CasbinModel(path, request, rule, roles, effect, matcher, matcher_line)
 
 
-def _needed(path: Path, found: dict[str, tuple[int, str]], name: str) -> tuple[int, str]:
-    if name not in found:
+def _needed(path: Path, definitions: dict[str, tuple[int, str]], name: str) -> tuple[int, str]:
+    if name not in definitions:
         section = next(section for section, letter in _SECTIONS.items() if letter == name)
         raise AuthzFileError(f"{path} has no definition of {name}; write one into a section [{section}]")
-    return found[name]
+    return definitions[name]
 
 
 def _fields(path: Path, line: int, text: str) -> tuple[str, ...]:
@@ -109,7 +111,7 @@ def _fields(path: Path, line: int, text: str) -> tuple[str, ...]:
 
 def _definitions(path: Path) -> dict[str, tuple[int, str]]:
     """Return the definitions in a model file by name, each with its line and text."""
-    found: dict[str, tuple[int, str]] = {}
+    definitions: dict[str, tuple[int, str]] = {}
     section = ""
     lines = iter(enumerate(_lines(path), 1))
     for number, raw in lines:
@@ -138,10 +140,10 @@ def _definitions(path: Path) -> dict[str, tuple[int, str]]:
             raise AuthzFileError(
                 f"{path} line {start}: the section [{section}] only defines {letter}, not {name}"
             )
-        if name in found:
+        if name in definitions:
             raise AuthzFileError(f"{path} line {start}: {name} is defined a second time")
-        found[name] = (start, text)
-    return found
+        definitions[name] = (start, text)
+    return definitions
 
 
 def _listed() -> str:

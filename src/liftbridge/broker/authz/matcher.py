@@ -94,9 +94,9 @@ class _ExpressionParser:
         self._rule = rule
         self._functions = functions
         self._tokens: list[tuple[str, str]] = []
-        for found in _TOKEN.finditer(text.strip()):
-            kind = found.lastgroup or ""
-            token = found[found.lastgroup or 0]
+        for match in _TOKEN.finditer(text.strip()):
+            kind = match.lastgroup or ""
+            token = match[match.lastgroup or 0]
             if kind == "bad":
                 raise MatcherError(
                     f"the character {token!r} is not known; use == != in && || ! ( ) , and quoted strings"
@@ -191,11 +191,11 @@ class _ExpressionParser:
         return left
 
     def _arguments(self, function: str) -> list[_ExpressionNode]:
-        found = [self._text(self._either(), function)]
+        arguments = [self._text(self._either(), function)]
         while self._accept(","):
-            found.append(self._text(self._either(), function))
+            arguments.append(self._text(self._either(), function))
         self._expect(")")
-        return found
+        return arguments
 
     def _single(self) -> _ExpressionNode:
         kind, token = self._take()

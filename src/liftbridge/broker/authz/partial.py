@@ -49,8 +49,8 @@ def negated(value: Partial) -> Partial:
     def evaluate(
         r: Sequence[str | UnknownFieldPlaceholder], p: tuple[str, ...]
     ) -> str | bool | UnknownFieldPlaceholder:
-        found = value(r, p)
-        return found if isinstance(found, UnknownFieldPlaceholder) else not found
+        result = value(r, p)
+        return result if isinstance(result, UnknownFieldPlaceholder) else not result
 
     return evaluate
 
@@ -63,10 +63,10 @@ def either(values: Sequence[Partial]) -> Partial:
     ) -> str | bool | UnknownFieldPlaceholder:
         unknown = False
         for value in values:
-            found = value(r, p)
-            if found is True:
+            result = value(r, p)
+            if result is True:
                 return True
-            unknown = unknown or isinstance(found, UnknownFieldPlaceholder)
+            unknown = unknown or isinstance(result, UnknownFieldPlaceholder)
         return ANYTHING if unknown else False
 
     return evaluate

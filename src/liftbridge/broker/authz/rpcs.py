@@ -71,7 +71,9 @@ class RequiredPermission:
     def resource_of(self, message: Any) -> str:
         value = str(_reader(self.field)(message)) if self.field else self.resource
         if self.prefixes:
-            return next((value.removeprefix(each) for each in self.prefixes if value.startswith(each)), "")
+            return next(
+                (value.removeprefix(prefix) for prefix in self.prefixes if value.startswith(prefix)), ""
+            )
         return value
 
 

@@ -168,10 +168,12 @@ async def find_cluster(
         if isinstance(decision, JoinClusterDecision):
             failures = []
             for server_id in decision.servers:
-                found = await cluster_of(server_id)
-                if found == decision.cluster_id:
+                cluster_id = await cluster_of(server_id)
+                if cluster_id == decision.cluster_id:
                     return decision
-                failures.append(found if isinstance(found, str) else f"{server_id} is in another cluster")
+                failures.append(
+                    cluster_id if isinstance(cluster_id, str) else f"{server_id} is in another cluster"
+                )
             decision = WaitForClusterDecision(
                 f"{'; '.join(failures)}. Servers need direct connections: check the network, or set "
                 "clustering.host and clustering.port there to an address that this server reaches"

@@ -299,7 +299,7 @@ class ClusterMember:
         """Once this server is active, forget the revisions of removed servers, and the reported loss."""
         await self.sessions.wait_active()
         brokers = self.controller.state.brokers.values()
-        self._revisions.keep([each.id for each in brokers if each.state is not BrokerState.REMOVED])
+        self._revisions.keep([broker.id for broker in brokers if broker.state is not BrokerState.REMOVED])
         if self.refill:
             await finish_loss_report(self._data, self.controller.state, self.refill)
 
@@ -328,7 +328,7 @@ class ClusterMember:
             members = consensus.core.members
             pending = membership_changes(members, state.brokers, max_voters, own)
             return own in members.voters | members.learners and not any(
-                isinstance(each, PromoteLearnerAction) for each in pending
+                isinstance(action, PromoteLearnerAction) for action in pending
             )
 
         await self.controller.wait_until(is_settled)
@@ -343,7 +343,11 @@ class ClusterMember:
         """Return the other servers of the cluster to which there is no link."""
         linked = {self.controller.broker, *self.peers.linked}
         brokers = self.controller.state.brokers.values()
-        return [each for each in brokers if each.id not in linked and each.state is not BrokerState.REMOVED]
+        return [
+            broker
+            for broker in brokers
+            if broker.id not in linked and broker.state is not BrokerState.REMOVED
+        ]
 
     def other_live_brokers(self) -> list[str]:
         """Return the other brokers that are not fenced or removed."""
@@ -399,9 +403,11 @@ class ClusterMember:
         )
 
     async def _incarnation_at(self, server_id: str, address: Address) -> uuid.UUID | None:
-        found = await self.peers.identity_at(server_id, [address])
+        identity = await self.peers.identity_at(server_id, [address])
         return (
-            None if found is None or replaces(self._data.cluster_id, found.cluster_id) else found.incarnation
+            None
+            if identity is None or replaces(self._data.cluster_id, identity.cluster_id)
+            else identity.incarnation
         )
 
     def _deliver(self, message: RaftMessageBase) -> None:

@@ -211,8 +211,8 @@ class DuplicateIdDetector:
         return self._stays[other.incarnation]
 
     async def _is_there(self, other: internal_pb2.ServerRun) -> bool:
-        found = await self._who_is(self._server_id, (other.host, other.port))
-        return found is not None and found.bytes == other.incarnation
+        incarnation = await self._who_is(self._server_id, (other.host, other.port))
+        return incarnation is not None and incarnation.bytes == other.incarnation
 
     async def _ask(self) -> None:
         question = self._own()

@@ -154,7 +154,7 @@ class FailoverService(BaseServerService):
         if impairment is not Impairment.SLOW_NETWORK:
             return await self._fit_others()
         registry = self._controller.state.registry
-        return [each for each in self._serving_others() if not registry.impairment(each)]
+        return [broker for broker in self._serving_others() if not registry.impairment(broker)]
 
     async def _judge(self) -> Impairment:
         """Compare this server with the others, which are asked only if it may be impaired."""
@@ -206,8 +206,8 @@ class FailoverService(BaseServerService):
             withdrawal = WithdrawReplicasOperation(
                 own,
                 self._cluster.broker_epoch(),
-                tuple((each.stream_id, each.partition) for each in batch),
-                suggested=tuple((each.stream_id, each.partition, each.leader) for each in batch),
+                tuple((change.stream_id, change.partition) for change in batch),
+                suggested=tuple((change.stream_id, change.partition, change.leader) for change in batch),
             )
             try:
                 await self._controller.propose(withdrawal)
@@ -232,7 +232,7 @@ class FailoverService(BaseServerService):
 
     async def _pass_on_controller(self, candidates: Collection[str]) -> None:
         brokers = self._controller.state.brokers
-        nodes = [brokers[each].node_id for each in candidates if each in brokers]
+        nodes = [brokers[broker].node_id for broker in candidates if broker in brokers]
         await self._controller.consensus.transfer_leadership(nodes)
 
     async def _count_unlinked(self, _: None) -> int:
@@ -248,7 +248,7 @@ class FailoverService(BaseServerService):
                 continue
             polls = 0
             fit = await self._fit_others()
-            if candidates := [each for each in better if each in fit]:
+            if candidates := [broker for broker in better if broker in fit]:
                 logger.warning("passing on the role of the controller: %s can reach more servers", better[0])
                 await self._pass_on_controller(candidates)
 
@@ -259,14 +259,14 @@ class FailoverService(BaseServerService):
             return []
         brokers = self._controller.state.brokers.values()
         nodes = consensus.core.members.voters - {consensus.core.node_id}
-        voters = [each.id for each in brokers if each.serves and each.node_id in nodes]
+        voters = [broker.id for broker in brokers if broker.serves and broker.node_id in nodes]
         responses = await self._cluster.requests.ask_all(voters, COUNT_UNLINKED, None, PROOF_TIMEOUT)
         counts = {name: count for name, count in responses.items() if not isinstance(count, NoResponse)}
         return sorted((name for name in counts if counts[name] < own), key=counts.__getitem__)
 
     def _serving_others(self) -> list[str]:
         brokers = self._controller.state.brokers.values()
-        return [each.id for each in brokers if each.serves and each.id != self._controller.broker]
+        return [broker.id for broker in brokers if broker.serves and broker.id != self._controller.broker]
 
     async def _fit_others(self) -> Collection[str]:
         """Return the other servers that may lead and prove that they are fit, impaired ones last."""

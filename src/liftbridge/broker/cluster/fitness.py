@@ -134,11 +134,11 @@ class FitnessService(BaseServerService):
             )
         return None
 
-    def add_metrics(self, found: MetricFamilies) -> None:
+    def add_metrics(self, metrics: MetricFamilies) -> None:
         text = "1 while this server leaves its partitions to others, by cause."
-        impaired = found.gauge("impaired", text)
-        for each in filter(None, Impairment):
-            impaired.add(each is self.verdict.impairment, cause=each.name.lower())
+        impaired = metrics.gauge("impaired", text)
+        for impairment in filter(None, Impairment):
+            impaired.add(impairment is self.verdict.impairment, cause=impairment.name.lower())
 
     @property
     def is_suspect(self) -> bool:
@@ -155,7 +155,7 @@ class FitnessService(BaseServerService):
         seconds = self._storage.sync_seconds()
         streams = self._controller.state.streams.values()
         delays_acks = seconds >= SLOW_SYNC and any(
-            each.guarantees.synced and len(each.partitions[0].replicas) > 1 for each in streams
+            stream.guarantees.synced and len(stream.partitions[0].replicas) > 1 for stream in streams
         )
         return self._condition(seconds if delays_acks else None)
 
@@ -236,7 +236,9 @@ class FitnessService(BaseServerService):
         reason = "this server cannot change metadata, because it can reach no controller with a majority"
         advice = "check the network between the servers"
         voters = self._controller.consensus.core.members.voters
-        if names := ", ".join(sorted(each.id for each in self._cluster.unlinked() if each.node_id in voters)):
+        if names := ", ".join(
+            sorted(broker.id for broker in self._cluster.unlinked() if broker.node_id in voters)
+        ):
             reason += f": there is no connection to {names}"
             advice = f"start {names}, or check the network between the servers"
         if self._polls_without_lease * POLL_INTERVAL >= LONG_OUTAGE_SECONDS:

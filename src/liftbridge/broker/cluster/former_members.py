@@ -88,8 +88,8 @@ class FormerMemberGuard:
                 await trio.sleep_until(next_check(DISCOVERY_INTERVAL))
                 former = self._discovery.former
                 self._discovery.former = {}
-                for each in former.values():
-                    await self._identify(each.server_id, each.addresses)
+                for member in former.values():
+                    await self._identify(member.server_id, member.addresses)
 
     async def check_start(self) -> None:
         """Raise BootstrapError if a successor runs, or if this is a new successor of a working cluster."""
@@ -99,12 +99,12 @@ class FormerMemberGuard:
         if self.state is None or not has_never_run(self.state, own):
             return
         for server_id, announcement in [*self._discovery.former.items()]:
-            found = await self._identify(server_id, announcement.addresses)
-            if found is not None and found.led and replaces(own, found.cluster_id):
+            identity = await self._identify(server_id, announcement.addresses)
+            if identity is not None and identity.led and replaces(own, identity.cluster_id):
                 raise BootstrapError(
-                    f"{self._data.path} was recovered from cluster {found.cluster_id}, but that cluster has "
-                    f"a majority, which includes server {server_id}. To keep it, start this server with an "
-                    "empty data directory. To replace it, stop its servers first"
+                    f"{self._data.path} was recovered from cluster {identity.cluster_id}, but that cluster "
+                    f"has a majority, which includes server {server_id}. To keep it, start this server with "
+                    "an empty data directory. To replace it, stop its servers first"
                 )
 
     # -- in a former member

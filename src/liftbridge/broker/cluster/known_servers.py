@@ -42,14 +42,14 @@ class ServerAddressBook:
 
     def by_server(self, server_id: str) -> Sequence[Address]:
         """Return the possible addresses of a server, the most likely first."""
-        found: list[Address] = []
+        addresses: list[Address] = []
         announced = self._discovery.announced.get(server_id)
         if announced is not None:
-            found += announced.addresses
+            addresses += announced.addresses
         record = self._brokers.get(server_id)
         if record is not None:
-            found += [_address(text) for text in record.addresses]
-        return tuple(dict.fromkeys(found))
+            addresses += [_address(text) for text in record.addresses]
+        return tuple(dict.fromkeys(addresses))
 
     def described(self, server_id: str) -> str:
         """Format a server's id and addresses for a log or error message."""

@@ -61,8 +61,8 @@ async def _only_cluster(discovery: ServerDiscovery) -> UUID | None:
     with trio.move_on_after(SEARCH_TIMEOUT):
         while not discovery.nobody and not discovery.announced:
             await discovery.ask_and_wait()
-    found = {each.cluster_id for each in discovery.announced.values() if each.cluster_id is not None}
-    return found.pop() if len(found) == 1 else None
+    cluster_ids = {each.cluster_id for each in discovery.announced.values() if each.cluster_id is not None}
+    return cluster_ids.pop() if len(cluster_ids) == 1 else None
 
 
 async def _others(

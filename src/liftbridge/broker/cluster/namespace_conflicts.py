@@ -67,13 +67,16 @@ class NamespaceConflictDetector:
             ):
                 await discovery.wait_for_announcement()
             return
-        for each in foreign(discovery.announced.values()):
-            if self._is_unrelated(each.cluster_id):
-                raise self._other_cluster_error(each)
-        for each in foreign(discovery.strangers.values()):
+        for announcement in foreign(discovery.announced.values()):
+            if self._is_unrelated(announcement.cluster_id):
+                raise self._other_cluster_error(announcement)
+        for announcement in foreign(discovery.strangers.values()):
             # Any NATS client can forge an announcement, so verify it by connecting to the address.
-            if await self._peers.claimed_cluster(each.server_id, each.addresses) == each.cluster_id:
-                raise self._other_cluster_error(each)
+            if (
+                await self._peers.claimed_cluster(announcement.server_id, announcement.addresses)
+                == announcement.cluster_id
+            ):
+                raise self._other_cluster_error(announcement)
 
     async def refuse_wrong_directory(self, consensus: RaftNode) -> None:
         """Raise BootstrapError if the reachable servers all belong to another cluster.
@@ -87,10 +90,10 @@ class NamespaceConflictDetector:
             announced = self._discovery.announced.values()
             if self._peers.linked or any(each.cluster_id == own for each in announced):
                 continue
-            for each in tuple(announced):
-                other = await self._peers.cluster_of(each.server_id)
+            for announcement in tuple(announced):
+                other = await self._peers.cluster_of(announcement.server_id)
                 if self._is_unrelated(other):
-                    raise self._other_cluster_error(replace(each, cluster_id=other))
+                    raise self._other_cluster_error(replace(announcement, cluster_id=other))
 
     def _is_unrelated(self, other: uuid.UUID | None) -> bool:
         """Whether `other` is another cluster, and no recovery links the two (`former_members.py`)."""

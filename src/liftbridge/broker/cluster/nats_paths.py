@@ -141,7 +141,7 @@ class NatsRouteMonitor:
     async def wait_received(self) -> None:
         """Wait until this server has what the others have published so far, with probes only if needed."""
         own = self._receives.server_name
-        if self._receives.cluster_name != own or any(each.server != own for each in self._paths.values()):
+        if self._receives.cluster_name != own or any(path.server != own for path in self._paths.values()):
             await self.drain.ask()
         with suppress(NatsUnavailableError):
             await self._receives.flush()

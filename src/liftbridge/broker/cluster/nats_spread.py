@@ -92,7 +92,7 @@ class NatsSpreader:
 
     async def _move(self, responding: Collection[NatsConnection]) -> set[NatsConnection]:
         """Move the connections whose first choice responds again. Returns those for which that is new."""
-        found = set()
+        newly_responding = set()
         for connection in self._connections:
             connection.try_first(self._choice)
         for connection in self._connections:
@@ -100,5 +100,5 @@ class NatsSpreader:
                 if connection in responding:
                     connection.move_to_first()
                 else:
-                    found.add(connection)
-        return found
+                    newly_responding.add(connection)
+        return newly_responding

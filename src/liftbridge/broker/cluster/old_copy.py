@@ -105,7 +105,7 @@ async def _others_have_controller(
     cluster_id: uuid.UUID | None, discovery: ServerDiscovery, identify: Identify
 ) -> bool:
     for server_id in [*discovery.announced]:
-        found = await identify(server_id)
-        if found is not None and found.cluster_id == cluster_id and found.led:
+        identity = await identify(server_id)
+        if identity is not None and identity.cluster_id == cluster_id and identity.led:
             return True
     return False

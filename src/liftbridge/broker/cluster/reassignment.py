@@ -108,12 +108,14 @@ class ReplicaReassigner:
         streams = list(state.streams.values())
         brokers = list(state.brokers.values())
         plan = partial(next_moves, streams, brokers, balancing=state.balancing, own=factors)
-        found = await trio.to_thread.run_sync(plan)
-        while isinstance(found, UnregisterBrokerOperation) and await self._keeps_copies(found.broker):
-            self._keeping.append(found.broker)
-            found = await trio.to_thread.run_sync(partial(plan, keeping=self._keeping))
+        planned = await trio.to_thread.run_sync(plan)
+        while isinstance(planned, UnregisterBrokerOperation) and await self._keeps_copies(planned.broker):
+            self._keeping.append(planned.broker)
+            planned = await trio.to_thread.run_sync(partial(plan, keeping=self._keeping))
         return (
-            None if isinstance(found, UnregisterBrokerOperation) and self._is_needed(found.broker) else found
+            None
+            if isinstance(planned, UnregisterBrokerOperation) and self._is_needed(planned.broker)
+            else planned
         )
 
     async def _keeps_copies(self, broker: str) -> bool:

@@ -111,7 +111,7 @@ class ClusterService(BaseServerService):
                 )
             yield ServerProblem("unreachable", text, advice, peer=broker)
 
-    def add_metrics(self, found: MetricFamilies) -> None:
+    def add_metrics(self, metrics: MetricFamilies) -> None:
         if not self._is_open:
             return
         controller = self.controller
@@ -124,15 +124,15 @@ class ClusterService(BaseServerService):
             ("streams", "Streams.", len(state.streams)),
             ("consumer_groups", "Consumer groups.", len(state.groups)),
         ):
-            found.gauge(name, text, value)
+            metrics.gauge(name, text, value)
         text = "Partitions of the cluster that have problems or are being moved, by kind."
-        by_problem = found.gauge("cluster_partitions", text)
+        by_problem = metrics.gauge("cluster_partitions", text)
         replicated = replicates_paused(state.brokers.values())
         counted = count_problems(state.streams.values(), replicates_paused=replicated)
         for problem in PartitionProblem:
             by_problem.add(counted[problem], trouble=problem.name.lower())
         text = "Partitions that got a leader which may lack committed messages."
         unclean = self.cluster.sessions.unclean_elections if self.cluster.is_running else 0
-        found.counter("unclean_elections_total", text, unclean)
+        metrics.counter("unclean_elections_total", text, unclean)
         text = "Servers whose NATS server does not deliver to this server's NATS server."
-        found.gauge("nats_broken_paths", text, len(self.nats_paths.broken))
+        metrics.gauge("nats_broken_paths", text, len(self.nats_paths.broken))

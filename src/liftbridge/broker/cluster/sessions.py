@@ -203,8 +203,8 @@ class BrokerSessionManager:
                 )
             ],
             positions=[
-                _encode_position(*each)
-                for each in self._partitions.positions(self._requested_log_ends).items()
+                _encode_position(*item)
+                for item in self._partitions.positions(self._requested_log_ends).items()
             ],
         )
         self._requested_log_ends = ()
@@ -287,8 +287,8 @@ class BrokerSessionManager:
             broker, epoch, trio.current_time(), leaving=message.leaving, yielding=message.yielding
         )
         stalled = {
-            decode_key(each.partition): LeaderStall(each.leader_epoch, each.was_in_sync)
-            for each in message.stalled
+            decode_key(stall.partition): LeaderStall(stall.leader_epoch, stall.was_in_sync)
+            for stall in message.stalled
         }
         decisions.stalls.record_report(broker, epoch, stalled, trio.current_time())
         if message.positions:
@@ -400,7 +400,7 @@ class BrokerSessionManager:
         if isinstance(operation, RegisterBrokerOperation) or (
             isinstance(operation, ResumeStreamOperation)
             and isinstance(outcome, StreamRecord)
-            and any(not outcome.partitions[each].leader for each in operation.partitions)
+            and any(not outcome.partitions[key].leader for key in operation.partitions)
         ):
             # A resumed partition has no leader. Send a heartbeat now, so that the controller can ask in its
             # response for the log end offsets that it needs to elect one.

@@ -59,7 +59,7 @@ class Condition:
 
 def judge(own: Condition, others: Collection[Condition], current: Impairment) -> Impairment:
     """Return the first row of the table that matches."""
-    able = [each for each in others if each.can_store]
+    able = [other for other in others if other.can_store]
     if not able:
         return Impairment.NONE
     if not own.has_disk:
@@ -68,10 +68,10 @@ def judge(own: Condition, others: Collection[Condition], current: Impairment) ->
         return Impairment.NO_NATS
     # Idle servers prove nothing, so a slow disk then stays as it was judged while they were busy.
     without_evidence = 0 if current is Impairment.SLOW_DISK else math.inf
-    syncs = [each.sync for each in able if each.sync is not None] or [without_evidence]
+    syncs = [other.sync for other in able if other.sync is not None] or [without_evidence]
     if (own.sync or 0) >= max(SLOW_SYNC, SLOWNESS_FACTOR * median_high(syncs)):
         return Impairment.SLOW_DISK
-    round_trips = [each.round_trip for each in able]
+    round_trips = [other.round_trip for other in able]
     if own.round_trip >= max(SLOW_ROUND_TRIP, SLOWNESS_FACTOR * median_high(round_trips)):
         return Impairment.SLOW_NETWORK
     return Impairment.NONE

@@ -61,8 +61,10 @@ def read_certificate(key: str, path: Path, *, authorities: bool = False) -> Cert
     last, because such a file contains both the old and the new CA during a rotation.
     """
     try:
-        found = x509.load_pem_x509_certificates(read_certificates(path))
-        chosen = max(found, key=lambda each: each.not_valid_after_utc) if authorities else found[0]
+        certificates = x509.load_pem_x509_certificates(read_certificates(path))
+        chosen = (
+            max(certificates, key=lambda each: each.not_valid_after_utc) if authorities else certificates[0]
+        )
         return CertificateInfo(
             key, path, chosen.serial_number, chosen.not_valid_before_utc, chosen.not_valid_after_utc
         )
@@ -75,7 +77,7 @@ class CertificateMonitor:
     """The certificates in use. Call `read`, and then `run`.
 
     Attributes:
-        found: the certificates by the configuration key of their file.
+        by_key: the certificates by the configuration key of their file.
         refusal: why the last reload rejected the changed files; empty if it did not.
     """
 
@@ -89,12 +91,12 @@ class CertificateMonitor:
                 "clustering.tls.ca": clustering.tls_ca,
             }
         self.refusal = ""
-        self.found: dict[str, CertificateInfo] = {}
+        self.by_key: dict[str, CertificateInfo] = {}
         self._warned: dict[CertificateInfo, datetime] = {}  # when each was last warned about
 
     def read(self) -> None:
         """Read all files. This blocks."""
-        self.found = _read(self._own | self._nats)
+        self.by_key = _read(self._own | self._nats)
 
     def read_again(self) -> Mapping[str, CertificateInfo]:
         """Reread the server's certificate and CA files, except those for NATS. This blocks.
@@ -104,7 +106,7 @@ class CertificateMonitor:
         new = _read(self._own)
         now = datetime.now(timezone.utc)
         for key, certificate in new.items():
-            used = self.found.get(key)
+            used = self.by_key.get(key)
             if (fault := certificate.fault(now)) and (used is None or not used.fault(now)):
                 raise ConfigError(fault)
         return new
@@ -112,7 +114,7 @@ class CertificateMonitor:
     def use(self, new: Mapping[str, CertificateInfo]) -> None:
         """Record that the reloaded certificates are now in use."""
         self.refusal = ""
-        self.found = {key: each for key, each in self.found.items() if key in self._nats} | dict(new)
+        self.by_key = {key: each for key, each in self.by_key.items() if key in self._nats} | dict(new)
 
     async def run(self) -> None:
         """Warn before certificates expire, until cancelled."""
@@ -122,11 +124,11 @@ class CertificateMonitor:
             # Reread the NATS certificates, because new NATS connections pick up changed files even without a
             # reload.
             new = await trio.to_thread.run_sync(_read, self._nats)
-            self.found = {**self.found, **new}
+            self.by_key = {**self.by_key, **new}
 
     def _warn(self, now: datetime) -> None:
-        self._warned = {each: when for each, when in self._warned.items() if each in self.found.values()}
-        for key, certificate in self.found.items():
+        self._warned = {each: when for each, when in self._warned.items() if each in self.by_key.values()}
+        for key, certificate in self.by_key.items():
             last_warned = self._warned.get(certificate)
             warned = last_warned is not None and now < last_warned + WARNING_INTERVAL
             if certificate.ends > now + WARN_BEFORE or warned:
@@ -141,10 +143,10 @@ class CertificateMonitor:
 
 
 def _read(files: Mapping[str, Path | None]) -> dict[str, CertificateInfo]:
-    found = {}
+    certificates = {}
     for key, path in files.items():
         if path is not None:
             certificate = read_certificate(key, path, authorities=key.endswith(".ca"))
             if certificate is not None:
-                found[key] = certificate
-    return found
+                certificates[key] = certificate
+    return certificates

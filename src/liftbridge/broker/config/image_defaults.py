@@ -31,8 +31,8 @@ def apply_image_defaults(
         settings: the settings of all other sources.
         from_file: the settings of the configuration file alone.
     """
-    found, _ = sources.from_environment(environ, [f"default.{key}" for key in KEYS])
-    defaults = {key.removeprefix("default."): setting for key, setting in found.items()}
+    from_image, _ = sources.from_environment(environ, [f"default.{key}" for key in KEYS])
+    defaults = {key.removeprefix("default."): setting for key, setting in from_image.items()}
     for key, default in defaults.items():
         if key not in settings or not settings[key].value:
             settings[key] = default

@@ -221,37 +221,37 @@ def _with_keys(config: ServerConfig, environ: Mapping[str, str]) -> ServerConfig
 def _warnings(
     config: ServerConfig, given: Mapping[str, RawConfigValue], environ: Mapping[str, str]
 ) -> list[str]:
-    found = []
+    warnings = []
     listen = config.listen
     host = config.client_host
     if host is not None and listen is not None and "port" not in given and listen.port != config.port:
-        found.append(
+        warnings.append(
             f"listen has port {listen.port}, but clients connect to {host}:{config.port}, because host is "
             "set and port is not; set port to one that clients can reach"
         )
     if config.streams.segment_max_bytes > MAX_SEGMENT_BYTES:
-        found.append(
+        warnings.append(
             "streams.segment.max.bytes is more than a segment can have; "
             f"segments get {MAX_SEGMENT_BYTES} bytes"
         )
     if config.tls.client_auth_ca is not None and not config.tls.client_auth_enabled:
-        found.append("tls.client.auth.ca has no effect while tls.client.auth.enabled is false")
+        warnings.append("tls.client.auth.ca has no effect while tls.client.auth.enabled is false")
     if config.clustering.tls_ca is not None and not config.tls.enabled:
-        found.append("clustering.tls.ca has no effect without tls.cert and tls.key")
+        warnings.append("clustering.tls.ca has no effect without tls.cert and tls.key")
     for key, file in (("policy", config.tls.client_authz_policy), ("tokens", config.tls.client_authz_tokens)):
         if file is not None and not config.tls.client_authz_enabled:
-            found.append(f"tls.client.authz.{key} has no effect while tls.client.authz.enabled is false")
+            warnings.append(f"tls.client.authz.{key} has no effect while tls.client.authz.enabled is false")
     for key, file in (("config", config.nats.embedded_config), ("program", config.nats.embedded_program)):
         if file is not None and not config.nats.embedded:
-            found.append(f"nats.embedded.{key} has no effect while nats.embedded is false")
+            warnings.append(f"nats.embedded.{key} has no effect while nats.embedded is false")
     servers = given.get("nats.servers")
     if servers is not None and servers.origin == sources.COMMAND_LINE and "@" in str(servers.value):
-        found.append(
+        warnings.append(
             "--nats-servers has a password or token, which everybody on this machine can see in the list of "
             "processes (ps); use nats.user with nats.password.file, or nats.token.file"
         )
     if config.keyring is None and environ.get(MASTER_KEY_VARIABLE):
-        found.append(f"{config.keyring_problem}; without one no encrypted stream can be created or read")
+        warnings.append(f"{config.keyring_problem}; without one no encrypted stream can be created or read")
     elif config.keyring is None and config.streams.encryption_old_keys_file is not None:
-        found.append(f"{OLD_KEYS_SETTING} has no effect while {MASTER_KEY_VARIABLE} is not set")
-    return found
+        warnings.append(f"{OLD_KEYS_SETTING} has no effect while {MASTER_KEY_VARIABLE} is not set")
+    return warnings

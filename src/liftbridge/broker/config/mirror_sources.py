@@ -44,7 +44,7 @@ class MirrorSource:
 
 def read_sources(path: Path) -> dict[str, MirrorSource]:
     """Return the sources in a file, by name. Raises ConfigError."""
-    found: dict[str, dict[str, RawConfigValue]] = {}
+    by_source: dict[str, dict[str, RawConfigValue]] = {}
     for key, setting in sources.from_file(str(path)).items():
         name, _, rest = key.partition(".")
         if not _NAME.fullmatch(name):
@@ -53,10 +53,10 @@ def read_sources(path: Path) -> dict[str, MirrorSource]:
         if rest not in _KEYS:
             text = f"a source has a name without dots, and the keys {', '.join(_KEYS)}"
             raise ConfigError(f"unknown key {shown(key)} ({setting.origin}); {text}")
-        given = found.setdefault(name, {})
+        given = by_source.setdefault(name, {})
         if setting.value is not None:
             given[rest] = setting
-    return {name: _source(name, given, path) for name, given in found.items()}
+    return {name: _source(name, given, path) for name, given in by_source.items()}
 
 
 def _source(name: str, given: Mapping[str, RawConfigValue], path: Path) -> MirrorSource:

@@ -27,14 +27,14 @@ SECRET_FILES = {
 
 def with_secrets(settings: Mapping[str, RawConfigValue]) -> dict[str, RawConfigValue]:
     """Return one source's settings plus the secrets from the files that they name. Raises ConfigError."""
-    found = dict(settings)
+    completed = dict(settings)
     for key, secret in SECRET_FILES.items():
         if key not in settings or not settings[key].value:
             continue
         if secret in settings and settings[secret].value:
             raise ConfigError(f"{secret} and {key} are both set ({settings[key].origin}); keep one of them")
-        found[secret] = _read(key, settings[key])
-    return found
+        completed[secret] = _read(key, settings[key])
+    return completed
 
 
 def _read(key: str, setting: RawConfigValue) -> RawConfigValue:

@@ -185,17 +185,19 @@ def from_environment(
     ignored = []
     environ = {name: text.rstrip("\r\n") for name, text in environ.items()}
     for key in keys:
-        found = [name for name in dict.fromkeys(variables(key)) if environ.get(name)]
-        if found and f".{key}".endswith(".port") and _SERVICE.match(environ[found[0]]):
-            ignored.append(f"{found[0]}={environ[found[0]]} is ignored: Kubernetes set it for a service")
-            found = []
-        if not found:
-            continue
-        if len(found) == 2 and environ[found[0]] != environ[found[1]]:
-            raise ConfigError(
-                f"{key}: the environment variables {found[0]} and {found[1]} differ; set one of them"
+        set_names = [name for name in dict.fromkeys(variables(key)) if environ.get(name)]
+        if set_names and f".{key}".endswith(".port") and _SERVICE.match(environ[set_names[0]]):
+            ignored.append(
+                f"{set_names[0]}={environ[set_names[0]]} is ignored: Kubernetes set it for a service"
             )
-        settings[key] = RawConfigValue(environ[found[0]], f"environment variable {found[0]}")
+            set_names = []
+        if not set_names:
+            continue
+        if len(set_names) == 2 and environ[set_names[0]] != environ[set_names[1]]:
+            raise ConfigError(
+                f"{key}: the environment variables {set_names[0]} and {set_names[1]} differ; set one of them"
+            )
+        settings[key] = RawConfigValue(environ[set_names[0]], f"environment variable {set_names[0]}")
     return prepared(settings), ignored
 
 

@@ -332,7 +332,7 @@ def server_addresses() -> ConfigValueParser[tuple[tuple[str, tuple[str, int]], .
     """Return the parser for lists of `ID=HOST:PORT`. The id `*` marks an address that reaches any server."""
 
     def parse(raw: Raw) -> tuple[tuple[str, tuple[str, int]], ...]:
-        found = []
+        servers = []
         for item in split_list(raw):
             server_id, _, address = item.partition("=")
             match = _LISTEN.fullmatch(address)
@@ -340,8 +340,8 @@ def server_addresses() -> ConfigValueParser[tuple[tuple[str, tuple[str, int]], .
             known = server_id == "*" or _NAME.fullmatch(server_id)
             if not known or host in EVERYWHERE or not _HOST.fullmatch(host) or not 0 < port < 65536:
                 raise ValueError(item)
-            found.append((server_id, (host, port)))
-        return tuple(found)
+            servers.append((server_id, (host, port)))
+        return tuple(servers)
 
     accepts = "a list such as logs-0=logs-0.example.org:9292, logs-1=logs-1.example.org:9292"
     return ConfigValueParser(accepts, parse, name="list")

@@ -27,14 +27,14 @@ _HOST_AND_PORT = re.compile(r"([^\s:\[\]]+|\[[^\[\]]+\]):([0-9]{1,5})")
 
 def prepared(settings: Mapping[str, RawConfigValue]) -> dict[str, RawConfigValue]:
     """Return the normalized settings of one source."""
-    found = {key: _prepared(key, setting) for key, setting in settings.items()}
-    host = found.get("host")
-    port = found.get("port")
+    result = {key: _prepared(key, setting) for key, setting in settings.items()}
+    host = result.get("host")
+    port = result.get("port")
     match = _host_and_port(host)
     if host is not None and match is not None and (port is None or port.value in (match[2], None, "")):
-        found["host"] = RawConfigValue(match[1], host.origin)
-        found["port"] = RawConfigValue(match[2], host.origin)
-    return found
+        result["host"] = RawConfigValue(match[1], host.origin)
+        result["port"] = RawConfigValue(match[2], host.origin)
+    return result
 
 
 def separate_ports(given: dict[str, RawConfigValue]) -> list[str]:

@@ -98,15 +98,15 @@ def find_own_addresses(
         hosts = []
     else:
         hosts = [bound[0]]
-    found = [(host, port) for host in hosts]
+    addresses = [(host, port) for host in hosts]
     first = [] if client is None else [client]
     if cluster_host is not None:
         first.insert(0, (cluster_host, cluster_port or port))
     elif cluster_port and client is not None:
         first.insert(0, (client[0], cluster_port))
     return AdvertisedAddresses(
-        client or found[0],
-        tuple(dict.fromkeys((*first, *found))),
+        client or addresses[0],
+        tuple(dict.fromkeys((*first, *addresses))),
         dialled=client is None and bound[0] in EVERYWHERE,
         external=external,
     )
@@ -138,10 +138,10 @@ def host_names() -> Iterator[str]:
     """Yield the host names of this machine that resolve to an address other than loopback."""
     for name in dict.fromkeys((socket.gethostname(), socket.getfqdn())):
         try:
-            found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+            resolved = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
         except OSError:
             continue
-        if any(not _is_loopback(str(address[0])) for *_, address in found):
+        if any(not _is_loopback(str(address[0])) for *_, address in resolved):
             yield name
 
 

@@ -224,17 +224,17 @@ class ConnectionService(BaseServerService):
             text = f"messages may be missing from at least {more} more partitions"
             yield ServerProblem("nats_gap", text, "see the log of this server")
 
-    def add_metrics(self, found: MetricFamilies) -> None:
-        connected = found.gauge("nats_connected", "1 when a connection to NATS is up.")
-        reconnects = found.counter("nats_reconnects_total", "Connections to NATS that were lost.")
+    def add_metrics(self, metrics: MetricFamilies) -> None:
+        connected = metrics.gauge("nats_connected", "1 when a connection to NATS is up.")
+        reconnects = metrics.counter("nats_reconnects_total", "Connections to NATS that were lost.")
         text = "Writes to NATS that were dropped because the send buffer was full or closed."
-        refused = found.counter("nats_refused_sends_total", text)
-        pending = found.gauge("nats_pending_bytes", "Bytes that wait to be sent to NATS.")
+        refused = metrics.counter("nats_refused_sends_total", text)
+        pending = metrics.gauge("nats_pending_bytes", "Bytes that wait to be sent to NATS.")
         text = "Subscriptions that NATS refuses to this server now."
-        missing = found.gauge("nats_missing_subscriptions", text)
+        missing = metrics.gauge("nats_missing_subscriptions", text)
         text = "Subscriptions that NATS has refused or revoked, not counting retries."
-        revoked = found.counter("nats_refused_subscriptions_total", text)
-        received = found.counter("nats_messages_received_total", "Messages received from NATS.")
+        revoked = metrics.counter("nats_refused_subscriptions_total", text)
+        received = metrics.counter("nats_messages_received_total", "Messages received from NATS.")
         for connection in self._to_nats:
             purpose = connection.purpose
             connected.add(connection.connected, purpose=purpose)
@@ -245,25 +245,29 @@ class ConnectionService(BaseServerService):
             revoked.add(connection.refusals, purpose=purpose)
             received.add(connection.messages, purpose=purpose)
         text = "Periods in which messages published on NATS may have been lost."
-        found.counter("nats_gaps_total", text, self.gaps.count)
-        starts = found.gauge("nats_gap_start_time_seconds", "When a partition's recent gap began, Unix time.")
-        ends = found.gauge(
+        metrics.counter("nats_gaps_total", text, self.gaps.count)
+        starts = metrics.gauge(
+            "nats_gap_start_time_seconds", "When a partition's recent gap began, Unix time."
+        )
+        ends = metrics.gauge(
             "nats_gap_end_time_seconds", "When it ended. Without labels, all partitions had it."
         )
         for gap in self.gaps.shown:
             stream, partition = gap.partition or ("", "")
             starts.add(gap.period.since_ns / 1e9, stream=stream, partition=str(partition))
             ends.add(gap.period.until_ns / 1e9, stream=stream, partition=str(partition))
-        found.gauge("grpc_connections", "Connections of clients.", self.rpc.connections)
+        metrics.gauge("grpc_connections", "Connections of clients.", self.rpc.connections)
         text = "Connections that were refused because of a connection limit."
-        found.counter("grpc_connections_refused_total", text, self.rpc.refused)
+        metrics.counter("grpc_connections_refused_total", text, self.rpc.refused)
         text = "Connections whose TLS handshake failed."
-        found.counter("grpc_tls_refused_total", text, self.rpc.tls_refused)
+        metrics.counter("grpc_tls_refused_total", text, self.rpc.tls_refused)
         text = "Bytes of requests that are unread, being handled, or waiting for acks."
-        found.gauge("grpc_request_bytes", text, self.rpc.bytes_held)
-        found.gauge("grpc_response_bytes", "Bytes of responses that wait for clients.", self.rpc.bytes_unsent)
+        metrics.gauge("grpc_request_bytes", text, self.rpc.bytes_held)
+        metrics.gauge(
+            "grpc_response_bytes", "Bytes of responses that wait for clients.", self.rpc.bytes_unsent
+        )
         text = "Responses for slow clients that were dropped from memory to stay within the limit."
-        found.counter("grpc_responses_dropped_total", text, self.rpc.budget.dropped)
+        metrics.counter("grpc_responses_dropped_total", text, self.rpc.budget.dropped)
 
 
 def _credentials(nats: NatsConfig, servers: list[str]) -> NatsCredentials:

@@ -30,9 +30,9 @@ def refuse_foreign_data(path: Path) -> None:
     metadata = path / METADATA_DIRECTORY
     if metadata.is_dir() and any(metadata.iterdir()):
         return
-    if found := original_file(path):
+    if file := original_file(path):
         raise DataDirectoryError(
-            f"{path} has data of the original Liftbridge server, such as {found}. Copy it to a directory of "
+            f"{path} has data of the original Liftbridge server, such as {file}. Copy it to a directory of "
             f"this server with `liftbridge import {path} --data-dir NEW`, and start with --data-dir NEW "
             "(docs/migrating.md)"
         )

@@ -64,7 +64,7 @@ def load_manifest(data_dir: Path) -> Manifest:
     entries = content.entries
     for key, entry in entries.items():
         if power_lost and entry.synced < entry.committed:
-            epochs = tuple(each for each in entry.epochs if each[1] < entry.synced)
+            epochs = tuple(epoch for epoch in entry.epochs if epoch[1] < entry.synced)
             entries[key] = entry._replace(committed=entry.synced, epochs=epochs)
         if not is_intact:  # retention may have advanced the start since
             entries[key] = entries[key]._replace(start=UNKNOWN_START, trusted=False)

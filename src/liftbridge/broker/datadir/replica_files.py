@@ -69,7 +69,9 @@ class ReplicaDirectoryManager:
                     metadata.id for metadata in stream.partitions if self._broker not in metadata.replicas
                 }
                 if away:
-                    left += [(stream.stream_id, each) for each in _partitions_in(directory) if each in away]
+                    left += [
+                        (stream.stream_id, number) for number in _partitions_in(directory) if number in away
+                    ]
         held = {
             (stream.stream_id, metadata.id)
             for stream in streams.values()
@@ -120,6 +122,6 @@ def _disk_space(directory: Path) -> int:
 def _partitions_in(directory: Path) -> list[int]:
     """Return the partitions with files in the directory of a stream."""
     try:
-        return sorted(int(each.name) for each in directory.iterdir() if each.name.isdecimal())
+        return sorted(int(path.name) for path in directory.iterdir() if path.name.isdecimal())
     except OSError:  # the stream has been deleted, or its directory cannot be read and is left as it is
         return []

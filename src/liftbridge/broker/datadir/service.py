@@ -133,9 +133,9 @@ class StorageService(BaseServerService):
                 "again, and check the disk",
             )
 
-    def add_metrics(self, found: MetricFamilies) -> None:
-        found.gauge("disk_free_bytes", "Bytes free on the disk of data.dir.", self.space.free)
+    def add_metrics(self, metrics: MetricFamilies) -> None:
+        metrics.gauge("disk_free_bytes", "Bytes free on the disk of data.dir.", self.space.free)
         text = "1 when messages are refused because of streams.disk.min.free."
-        found.gauge("disk_low", text, self.space.low)
-        syncs = found.add("histogram", "sync_seconds", "Time that a sync of a log took, seconds.")
+        metrics.gauge("disk_low", text, self.space.low)
+        syncs = metrics.add("histogram", "sync_seconds", "Time that a sync of a log took, seconds.")
         syncs.add_histogram(LATENCY_BOUNDS, self.flusher.counts, self.flusher.seconds)

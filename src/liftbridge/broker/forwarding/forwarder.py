@@ -280,10 +280,10 @@ class RpcForwarder:
         failure.status.damaged_offsets = error.damaged_offsets
         return failure
 
-    def add_metrics(self, found: MetricFamilies) -> None:
+    def add_metrics(self, metrics: MetricFamilies) -> None:
         text = "Calls of clients that were forwarded to another server."
-        found.counter("grpc_forwarded_calls_total", text, self._total)
-        found.gauge("grpc_forwarded_calls", "Forwarded calls that are open.", self._running)
+        metrics.counter("grpc_forwarded_calls_total", text, self._total)
+        metrics.gauge("grpc_forwarded_calls", "Forwarded calls that are open.", self._running)
 
 
 def forwarded(handler: Handler) -> Handler:

@@ -195,7 +195,7 @@ class UpstreamConnectionPool:
                 problems[address] = str(error)
                 failed.set()
                 return
-            alive = (each for each in self._open.get(server, ()) if each.connection.error is None)
+            alive = (upstream for upstream in self._open.get(server, ()) if upstream.connection.error is None)
             self._open[server] = [*alive, upstream]
             attempts.cancel_scope.cancel()
 

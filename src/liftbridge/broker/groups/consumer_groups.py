@@ -203,7 +203,11 @@ class ConsumerGroupManager:
         self, group_id: str, member: GroupMemberRecord, epoch: int, released: Collection[tuple[str, int]]
     ) -> None:
         """End the revocations that a member knew at `epoch` and has finished. Raises MetadataError."""
-        if ended := tuple(each for each in member.revoked if each.epoch <= epoch and each[:2] in released):
+        if ended := tuple(
+            revocation
+            for revocation in member.revoked
+            if revocation.epoch <= epoch and revocation[:2] in released
+        ):
             release = ReleasePartitionsOperation(group_id, member.consumer_id, ended)
             self._changes.check_room()
             await self._changes.commit(group_id, member.consumer_id, lambda: release, len(ended))

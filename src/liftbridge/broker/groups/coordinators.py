@@ -57,7 +57,7 @@ class CoordinatorElection:
     def choose(self) -> str:
         """Return the coordinator for a new group."""
         state = self._controller.state
-        unimpaired = [each for each in self._brokers if not state.registry.impairment(each)]
+        unimpaired = [broker for broker in self._brokers if not state.registry.impairment(broker)]
         return choose_coordinator(unimpaired or self._brokers, state.coordinated)
 
     def forget_reports(self, group_id: str) -> None:

@@ -58,9 +58,11 @@ class HandoverSupervisor:
             return
         now = trio.current_time()
         self._deadlines[group_id] = {
-            (name, each.epoch): known.get((name, each.epoch), now + member.handover_timeout_ms / 1000)
+            (name, revocation.epoch): known.get(
+                (name, revocation.epoch), now + member.handover_timeout_ms / 1000
+            )
             for name, member in group.members.items()
-            for each in member.revoked
+            for revocation in member.revoked
         }
         self._sleeping.cancel()
 
@@ -87,7 +89,7 @@ class HandoverSupervisor:
 
     async def _release(self, group_id: str, member: GroupMemberRecord, epoch: int) -> None:
         consumer_id = member.consumer_id
-        overdue = tuple(each for each in member.revoked if each.epoch == epoch)
+        overdue = tuple(revocation for revocation in member.revoked if revocation.epoch == epoch)
         release = ReleasePartitionsOperation(group_id, consumer_id, overdue)
         try:
             await self._changes.commit(group_id, consumer_id, lambda: release, len(overdue))

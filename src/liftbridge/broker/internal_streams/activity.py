@@ -148,17 +148,17 @@ class ActivityPublisher:
         backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
         while True:
             try:
-                found = await self._controller.operations_after(self._position.completed, last)
+                entries = await self._controller.operations_after(self._position.completed, last)
             except (OSError, OperationError) as error:
                 _logger.error("the activity stream is stalled by an unreadable journal: %s", error)  # noqa: TRY400
             else:
-                if not found and last < (applied := self._controller.state.applied_index):
+                if not entries and last < (applied := self._controller.state.applied_index):
                     last = applied  # a recovery of the cluster skips billions of indices
                     continue
-                if not found:
+                if not entries:
                     self._log_gap(last)
                     self._position = self._position.after(last)
-                return found
+                return entries
             await trio.sleep(backoff.next_delay())
 
     def _log_gap(self, last: int) -> None:

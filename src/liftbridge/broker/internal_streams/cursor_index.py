@@ -125,16 +125,16 @@ class CursorIndex:
             return self._cursors[key]
         if key in self._evicting:
             return self._evicting[key]
-        found = None
+        position = None
         before = self.next_offset
         if self.table is not None:
-            found = await trio.to_thread.run_sync(self.table.get, key)
-        if found is None:
+            position = await trio.to_thread.run_sync(self.table.get, key)
+        if position is None:
             if self.damage:
                 raise CursorsDamagedError(self.damage)
         elif self.next_offset == before and self._bytes <= self._max_bytes:
-            self._put(key, found)  # it will probably be fetched again
-        return found
+            self._put(key, position)  # it will probably be fetched again
+        return position
 
     async def page(
         self, prefix: bytes, matches: Callable[[bytes], bool], after: bytes, most: int
@@ -146,17 +146,17 @@ class CursorIndex:
         """
         await self.catch_up()
         async with self._changing:  # prevents evictions while the page is collected
-            found: dict[bytes, CursorPosition | None] = {}
+            positions: dict[bytes, CursorPosition | None] = {}
             for number, key in enumerate(list(self._cursors), 1):
                 if key > after and key.startswith(prefix) and matches(key):
-                    found[key] = self._cursors[key]
+                    positions[key] = self._cursors[key]
                 if number % KEYS_PER_SLICE == 0:
                     await trio.lowlevel.checkpoint()
             if self.table is not None:
                 stored = await trio.to_thread.run_sync(self.table.page, prefix, matches, after, most)
-                found = {**stored, **found}
-        keys = sorted(found)
-        chosen = {key: position for key in keys[:most] if (position := found[key]) is not None}
+                positions = {**stored, **positions}
+        keys = sorted(positions)
+        chosen = {key: position for key in keys[:most] if (position := positions[key]) is not None}
         # After a full page, always return a continuation key, because the table may hold more cursors.
         return chosen, keys[most - 1] if len(keys) >= most else b""
 
@@ -174,7 +174,7 @@ class CursorIndex:
         start = self.next_offset
         self.reads += 1
         try:
-            found, next_offset = await trio.to_thread.run_sync(self._read, start, end)
+            positions, next_offset = await trio.to_thread.run_sync(self._read, start, end)
         except CorruptBatchError as error:
             if await self._partition.repaired(max(start, error.first_offset), "reader"):
                 return
@@ -182,7 +182,7 @@ class CursorIndex:
                 raise
             self._skip_damage(error)
             return
-        for key, position in found.items():
+        for key, position in positions.items():
             self._put(key, position)
         self.next_offset = next_offset
         self._early = {offset: entry for offset, entry in self._early.items() if offset >= next_offset}

@@ -60,33 +60,33 @@ class ClusterCursorLister:
 
     async def of_groups(self, groups: Collection[str] = ()) -> ConsumerGroupPositions:
         """Return the positions of the given groups, by default of all groups."""
-        found = ConsumerGroupPositions()
+        positions = ConsumerGroupPositions()
         stream = self._state.streams.get(CURSORS_STREAM)
         if stream is None:
-            found.problems.append(f"this cluster stores no positions; {ENABLE_CURSORS_ADVICE}")
+            positions.problems.append(f"this cluster stores no positions; {ENABLE_CURSORS_ADVICE}")
         for partition in () if stream is None else stream.partitions:
-            await self._add_positions(found, partition.id, frozenset(groups))
-        return found
+            await self._add_positions(positions, partition.id, frozenset(groups))
+        return positions
 
     async def of_cursor(self, cursor_id: str) -> tuple[dict[StreamPartition, int], list[str]]:
         """Return the positions of one cursor id, and the reasons why some may be missing."""
-        found = ConsumerGroupPositions()
+        positions = ConsumerGroupPositions()
         stream = self._state.streams.get(CURSORS_STREAM)
         for partition in () if stream is None else stream.partitions:
             query = internal_pb2.CursorQuery(
                 partition=partition.id, prefix=f"{cursor_id},".encode(), most=PAGE_SIZE
             )
-            await self._add_pages(found, query, lambda each: each if each == cursor_id else "")
-        return found.by_group[cursor_id], found.problems
+            await self._add_pages(positions, query, lambda name: name if name == cursor_id else "")
+        return positions.by_group[cursor_id], positions.problems
 
     async def of_partition(self, number: int) -> ConsumerGroupPositions:
         """Return the positions of all groups in one partition of `__cursors`."""
-        found = ConsumerGroupPositions()
-        await self._add_positions(found, number, frozenset())
-        return found
+        positions = ConsumerGroupPositions()
+        await self._add_positions(positions, number, frozenset())
+        return positions
 
     async def _add_positions(
-        self, found: ConsumerGroupPositions, number: int, groups: frozenset[str]
+        self, positions: ConsumerGroupPositions, number: int, groups: frozenset[str]
     ) -> None:
         (only,) = groups if len(groups) == 1 else ("",)
         prefix = f"{GROUP_CURSORS}{only}," if only else GROUP_CURSORS
@@ -96,28 +96,31 @@ class ClusterCursorLister:
             group = cursor_id.removeprefix(GROUP_CURSORS)
             return group if not groups or group in groups else ""
 
-        await self._add_pages(found, query, group_of)
+        await self._add_pages(positions, query, group_of)
 
     async def _add_pages(
-        self, found: ConsumerGroupPositions, query: internal_pb2.CursorQuery, name_of: Callable[[str], str]
+        self,
+        positions: ConsumerGroupPositions,
+        query: internal_pb2.CursorQuery,
+        name_of: Callable[[str], str],
     ) -> None:
-        """Fetch all pages of a query, and add their cursors to `found`.
+        """Fetch all pages of a query, and add their cursors to `positions`.
 
-        `name_of` maps a cursor id to its key in `found`, or to "" if the cursor is to be skipped.
+        `name_of` maps a cursor id to its key in `positions`, or to "" if the cursor is to be skipped.
         """
         while True:
             page = await self.page(query)
             if page.problem:
-                found.problems.append(page.problem)
+                positions.problems.append(page.problem)
             for cursor in page.cursors:
                 if cursor.offset != NO_POSITION and (name := name_of(cursor.cursor_id)):
                     where = cursor.stream, cursor.partition
-                    found.by_group[name][where] = cursor.offset
-                    found.commit_ns[name, where] = cursor.stored_time
+                    positions.by_group[name][where] = cursor.offset
+                    positions.commit_ns[name, where] = cursor.stored_time
             if not page.last:
                 return
-            if sum(map(len, found.by_group.values())) >= MAX_POSITIONS:
-                found.problems.append(
+            if sum(map(len, positions.by_group.values())) >= MAX_POSITIONS:
+                positions.problems.append(
                     f"there are more than {MAX_POSITIONS} positions; ask for single groups by their ids"
                 )
                 return
@@ -149,9 +152,11 @@ class ClusterCursorLister:
         async def fill(index: CursorIndex) -> None:
             if query.stream:
                 index.keep_active()
-            found, page.last = await index.page(query.prefix, matches, query.after, query.most or PAGE_SIZE)
+            positions, page.last = await index.page(
+                query.prefix, matches, query.after, query.most or PAGE_SIZE
+            )
             page.problem = index.damage
-            for key, position in found.items():
+            for key, position in positions.items():
                 parsed = parse_key(key)
                 if parsed is not None and is_current(self._state, parsed.stream, position):
                     page.cursors.add(

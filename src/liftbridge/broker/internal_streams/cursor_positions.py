@@ -70,18 +70,18 @@ def new_position(state: ClusterState, stream: str, offset: int) -> CursorPositio
 
     If no such stream exists, the position is tied to the next stream that is created with that name.
     """
-    found = state.streams.get(stream)
-    if found is None:
+    record = state.streams.get(stream)
+    if record is None:
         return CursorPosition(offset, after_deletion=state.deletion_of(stream))
-    return CursorPosition(offset, _shared(found.stream_id.bytes))
+    return CursorPosition(offset, _shared(record.stream_id.bytes))
 
 
 def is_current(state: ClusterState, stream: str, position: CursorPosition) -> bool:
     """Return whether a position is still valid. Deleting its stream makes it invalid."""
     if not position.stream_id:
         return position.after_deletion >= state.deletion_of(stream)
-    found = state.streams.get(stream)
-    return found is not None and found.stream_id.bytes == position.stream_id
+    record = state.streams.get(stream)
+    return record is not None and record.stream_id.bytes == position.stream_id
 
 
 def is_obsolete(state: ClusterState, stream: str, cursor_id: str) -> bool:

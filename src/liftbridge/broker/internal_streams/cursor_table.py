@@ -81,15 +81,15 @@ class CursorTable:
             "SELECT key, offset, stream, deletion, copied, time FROM cursors "
             "WHERE key >= ? AND key > ? AND key < ? ORDER BY key"
         )
-        found: dict[bytes, CursorPosition] = {}
+        positions: dict[bytes, CursorPosition] = {}
         with self._converting_errors():
             # Keys are UTF-8, in which no byte is 255.
             for key, *position in self._database.execute(query, (prefix, after, prefix + b"\xff")):
                 if matches(key):
-                    found[key] = CursorPosition(*position)
-                    if len(found) == most:
+                    positions[key] = CursorPosition(*position)
+                    if len(positions) == most:
                         break
-        return found
+        return positions
 
     @contextmanager
     def _converting_errors(self) -> Iterator[None]:

@@ -330,7 +330,9 @@ class CursorStore:
 
     def _may_store(self, group: ConsumerGroupRecord | None, instance: str) -> bool:
         # Members that use other client libraries have no instance id.
-        return group is None or any(self._instances.members(group, each) for each in (instance, ""))
+        return group is None or any(
+            self._instances.members(group, instance_id) for instance_id in (instance, "")
+        )
 
     async def _refresh_metadata(self) -> None:
         """Apply all metadata operations that were committed before the call."""
@@ -375,7 +377,9 @@ class CursorStore:
 
     def by_partition(self, batch: CursorBatch) -> dict[int, dict[bytes, BatchedCursor]]:
         """Divide cursors among the partitions of `__cursors`. Raises RpcFailedError."""
-        cursors = {cursor_key(each.stream, each.partition, batch.cursor_id): each for each in batch.cursors}
+        cursors = {
+            cursor_key(cursor.stream, cursor.partition, batch.cursor_id): cursor for cursor in batch.cursors
+        }
         divided: dict[int, dict[bytes, BatchedCursor]] = {}
         for key, cursor in cursors.items():
             divided.setdefault(self._partition_of(key), {})[key] = cursor

@@ -80,8 +80,8 @@ class CursorInitializer:
 
     async def _answer(self, page: internal_pb2.CursorPage) -> internal_pb2.CursorPage:
         by_cursor: defaultdict[tuple[str, bool], dict[StreamPartition, int]] = defaultdict(dict)
-        for each in page.cursors:
-            by_cursor[each.cursor_id, each.copied][each.stream, each.partition] = each.offset
+        for cursor in page.cursors:
+            by_cursor[cursor.cursor_id, cursor.copied][cursor.stream, cursor.partition] = cursor.offset
         try:
             for (cursor_id, copied), positions in by_cursor.items():
                 await self._cursors.store_missing(cursor_id, positions, copied=copied)

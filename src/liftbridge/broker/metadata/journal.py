@@ -173,26 +173,26 @@ class MetadataJournal:
         for leftover in directory.glob("*" + TEMPORARY_SUFFIX):
             leftover.unlink()
         hook("leftovers removed")
-        found = JournalRecoveryReader(directory)
-        found.run()
-        assert found.cluster_id is not None
-        assert found.node_id is not None
-        snapshot_index = 0 if found.snapshot is None else found.snapshot.meta.index
+        recovery = JournalRecoveryReader(directory)
+        recovery.run()
+        assert recovery.cluster_id is not None
+        assert recovery.node_id is not None
+        snapshot_index = 0 if recovery.snapshot is None else recovery.snapshot.meta.index
         journal = cls(
             directory,
-            found.cluster_id,
-            found.node_id,
-            _hard_state=found.hard_state,
-            _entries=found.entries[found.base - snapshot_index :],
-            base=found.base,
+            recovery.cluster_id,
+            recovery.node_id,
+            _hard_state=recovery.hard_state,
+            _entries=recovery.entries[recovery.base - snapshot_index :],
+            base=recovery.base,
             _snapshot_index=snapshot_index,
-            _sequence=found.sequence,
+            _sequence=recovery.sequence,
             _hook=hook,
         )
-        journal._attach(journal_path(directory, found.base), found.end)
+        journal._attach(journal_path(directory, recovery.base), recovery.end)
         # A killed process may have left records only in the page cache. Sync them before relying on them.
         sync_file(journal._descriptor)
-        return journal, RecoveredJournal(found.hard_state, found.snapshot, found.entries)
+        return journal, RecoveredJournal(recovery.hard_state, recovery.snapshot, recovery.entries)
 
     def reopen(self) -> tuple[MetadataJournal, RecoveredJournal]:
         """Return a new journal for the same files after an error, with their content, and close this one.

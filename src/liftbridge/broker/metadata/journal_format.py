@@ -179,12 +179,12 @@ def snapshot_path(directory: Path, index: int) -> Path:
 
 def listed(directory: Path, prefix: str) -> dict[int, Path]:
     """Return the files of one kind by the index in their name, in ascending order."""
-    found = {}
+    files = {}
     for path in directory.glob(prefix + "?" * 20):
         digits = path.name.removeprefix(prefix)
         if digits.isascii() and digits.isdigit() and int(digits) != BARRIER_INDEX:
-            found[int(digits)] = path
-    return dict(sorted(found.items()))
+            files[int(digits)] = path
+    return dict(sorted(files.items()))
 
 
 def encode_items(hard_state: RaftHardState | None, entries: Sequence[RaftLogEntry]) -> bytes:

@@ -253,10 +253,10 @@ class MirrorCreator:
         """
         name = parent.name + DEAD_LETTER_SUFFIX
         original = source.name + DEAD_LETTER_SUFFIX
-        found = (await source.client.metadata([original])).streams.get(original)
-        if found is None or not (exported.has("queue") or has_server_subject(original, found.subject)):
+        info = (await source.client.metadata([original])).streams.get(original)
+        if info is None or not (exported.has("queue") or has_server_subject(original, info.subject)):
             return None
-        copied = MirrorRecord(source.source.name, original, found.creation_timestamp)
+        copied = MirrorRecord(source.source.name, original, info.creation_timestamp)
         existing = self._controller.state.streams.get(name)
         if _copies(existing, copied):
             return existing

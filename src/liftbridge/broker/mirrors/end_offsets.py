@@ -43,10 +43,10 @@ class MirrorEndOffsetFetcher:
         """Return the end offsets by partition, omitting paused partitions and leaders that do not respond."""
         numbers = range(len(stream.partitions))
         question = partial(about_partitions, self._controller.state, stream)
-        found = await self._requests.ask_leaders(
+        responses = await self._requests.ask_leaders(
             stream.name, numbers, ENDS, question, REQUEST_TIMEOUT, retry=False
         )
-        return {each.partition: each for answer in found.answers for each in answer.ends}
+        return {each.partition: each for answer in responses.answers for each in answer.ends}
 
     async def _answer(self, question: internal_pb2.AwaitPartitions) -> internal_pb2.MirrorEnds:
         """Return the end offsets of the requested partitions that this server leads and that are ready."""

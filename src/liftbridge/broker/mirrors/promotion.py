@@ -107,10 +107,10 @@ class MirrorPromoter:
         return response
 
     def _current(self, stream: StreamRecord) -> StreamRecord:
-        found = self._controller.state.stream_by_id(stream.stream_id)
-        if found is None:
+        current = self._controller.state.stream_by_id(stream.stream_id)
+        if current is None:
             raise MetadataError(Reason.STREAM_DELETED, f"No such stream: {stream.name!r} was deleted")
-        return found
+        return current
 
     async def _prepare(self, stream: StreamRecord, catch_up_seconds: float) -> list[str]:
         """Check the leaders and catch up with the source (step 1). Returns warnings for the operator."""

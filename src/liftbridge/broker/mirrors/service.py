@@ -188,13 +188,13 @@ class MirrorService(BaseServerService):
         if self._sources.failure:
             yield ServerProblem("mirror_sources", self._sources.failure, "correct the file")
 
-    def add_metrics(self, found: MetricFamilies) -> None:
+    def add_metrics(self, metrics: MetricFamilies) -> None:
         text = (
             "Offsets that the source of a mirror has committed and the mirror has not, while that is known."
         )
-        lags = found.gauge("mirror_lag", text)
+        lags = metrics.gauge("mirror_lag", text)
         text = "Time since the last moment for which a mirror is known to have everything of its source."
-        ages = found.gauge("mirror_behind_seconds", text)
+        ages = metrics.gauge("mirror_behind_seconds", text)
         now = time.time_ns()
         mirrors = list[tuple[float, int | None, dict[str, str]]]()
         for key in self._tasks:
@@ -207,15 +207,15 @@ class MirrorService(BaseServerService):
             lag = progress.lag(partition.replica_log.high_watermark)
             age = max(0, now - (progress.complete_ns or partition.stream.creation_ns)) / 1e9
             mirrors.append((age, lag, {"stream": partition.stream.name, "partition": str(key[1])}))
-        for age, lag, labels in found.worst("mirror", mirrors, self._max_listed, lambda each: each[0]):
+        for age, lag, labels in metrics.worst("mirror", mirrors, self._max_listed, lambda each: each[0]):
             ages.add(age, **labels)
             if lag is not None:
                 lags.add(lag, **labels)
         largest_lag = max((lag or 0 for _, lag, _ in mirrors), default=0)
         largest_age = max((age for age, _, _ in mirrors), default=0)
-        largest = found.gauge("mirror_lag_max", "The largest lag of a mirror that this server leads.")
+        largest = metrics.gauge("mirror_lag_max", "The largest lag of a mirror that this server leads.")
         if largest_lag or all(lag is not None for _, lag, _ in mirrors):
             largest.add(largest_lag)
-        found.gauge("mirror_behind_seconds_max", "The longest time that any mirror is behind.", largest_age)
+        metrics.gauge("mirror_behind_seconds_max", "The longest time that any mirror is behind.", largest_age)
         text = "Offsets that the source of a mirror has removed before they were copied."
-        found.counter("mirror_missed_total", text, self._missed)
+        metrics.counter("mirror_missed_total", text, self._missed)

@@ -97,9 +97,9 @@ class MirrorSourceRegistry:
 
     def find(self, name_or_address: str) -> MirrorSource:
         """Look up a source by name or address. Raises MirrorError."""
-        found = self._sources.get(name_or_address.lower())
-        if found is not None:
-            return found
+        named = self._sources.get(name_or_address.lower())
+        if named is not None:
+            return named
         listed = [each for each in self._sources.values() if name_or_address in each.servers]
         if len(listed) == 1:
             return listed[0]
@@ -315,7 +315,7 @@ class MirrorSourceStreamClient:
             self._leaders_checked_at = trio.current_time()
             self.router.prefer_another()
             with suppress(RpcError):  # the next check asks a different server
-                found = await self.router.metadata([self.name], timeout=LEADER_CHECK_TIMEOUT)
-                partitions = found.streams[self.name].partitions if self.name in found.streams else {}
+                metadata = await self.router.metadata([self.name], timeout=LEADER_CHECK_TIMEOUT)
+                partitions = metadata.streams[self.name].partitions if self.name in metadata.streams else {}
                 self._leaders = {number: each.leader for number, each in partitions.items()}
         return self._leaders.pop(partition_id, leader) != leader

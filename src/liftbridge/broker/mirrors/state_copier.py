@@ -232,8 +232,10 @@ class MirrorStateCopier:
         advice = f"see `liftbridge stream info {dead.name}`; the login needs Subscribe on that stream too"
         reason = f"its queues refer to dead letters that mirror {dead.name} does not have yet"
         with trio.move_on_after(LETTERS_TIMEOUT):
-            while (found := (await self._services.ends.of(dead)).get(0, PartitionEnd())).committed < end:
-                if found.refused:
+            while (
+                letters_end := (await self._services.ends.of(dead)).get(0, PartitionEnd())
+            ).committed < end:
+                if letters_end.refused:
                     raise _permanent(reason, advice)
                 await trio.sleep(LETTERS_POLL_INTERVAL)
             return

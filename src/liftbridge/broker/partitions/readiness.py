@@ -86,14 +86,14 @@ class LeaderReadinessWaiter:
             others = filter(state.registry.alive, requests.linked())
             nursery.start_soon(requests.ask_all, others, READY, question([]), self._propagation_timeout)
             # If a leader is down, publishers will get their own errors.
-            found = await requests.ask_leaders(stream.name, ids, READY, question, math.inf, retry=False)
+            responses = await requests.ask_leaders(stream.name, ids, READY, question, math.inf, retry=False)
             if partition_ids is None:
                 await self._streams.wait_ready(stream)
-            if found.answers:
+            if responses.answers:
                 await self._streams.standbys.nats_paths.wait_subscriptions_routed()
-        for leader in {stream.partitions[number].leader for number in found.pending}:
+        for leader in {stream.partitions[number].leader for number in responses.pending}:
             logger.info("%s does not confirm that it knows stream %s", leader, stream.name)
-        return [line for answer in found.answers for line in answer.splitlines()]
+        return [line for answer in responses.answers for line in answer.splitlines()]
 
     async def _answer(self, message: internal_pb2.AwaitPartitions) -> str:
         await self._controller.consensus.wait_applied(message.applied)

@@ -206,7 +206,9 @@ class PartitionService(BaseServerService):
     async def _limit_producers(self) -> None:
         while True:
             await trio.sleep_until(next_check(PRODUCERS_INTERVAL))
-            tables = [each.log.deduplication for each in self.streams if each.replica_log.is_open]
+            tables = [
+                partition.log.deduplication for partition in self.streams if partition.replica_log.is_open
+            ]
             limit_producers(tables, self._producers_max_bytes, time.monotonic_ns())
 
     async def _wait_current(self) -> None:
@@ -223,7 +225,7 @@ class PartitionService(BaseServerService):
 
     def _is_only_server(self) -> bool:
         brokers = list(self._controller.state.brokers.values())  # worker threads call this too
-        return sum(each.state is not BrokerState.REMOVED for each in brokers) < 2
+        return sum(broker.state is not BrokerState.REMOVED for broker in brokers) < 2
 
     async def _agree_on_deletions(self, partition: PartitionReplica, deletions_end: int) -> None:
         await self._deletions.advance(partition, deletions_end)
@@ -239,7 +241,7 @@ class PartitionService(BaseServerService):
         while True:
             await trio.sleep_until(next_check(POLL_INTERVAL))
             problem = self._fitness.cut_off
-            unlinked = {each.id for each in self._cluster.unlinked() if each.alive}
+            unlinked = {broker.id for broker in self._cluster.unlinked() if broker.alive}
             is_unfit = problem is not None or bool(self._fitness.verdict.impairment)
             if not (is_unfit or unlinked or has_marked):
                 continue
@@ -264,8 +266,8 @@ class PartitionService(BaseServerService):
     def finish_startup(self) -> None:
         """Begin the work that waits until this server is active, such as verifying stored messages."""
         broker, streams = self._controller.broker, self._controller.state.streams.values()
-        partitions = (each for stream in streams for each in stream.partitions)
-        if all(broker in each.isr for each in partitions if broker in each.replicas):
+        partitions = (partition for stream in streams for partition in stream.partitions)
+        if all(broker in partition.isr for partition in partitions if broker in partition.replicas):
             self._progress.reason = ""  # nothing is missing, so a replica that falls behind has another cause
         self.tasks.start_soon(run_contained, "scrub", self.scrubber.run)
 
@@ -302,7 +304,9 @@ class PartitionService(BaseServerService):
         )
         text = "Partitions of this server with a problem, by its cause."
         problems = metrics.gauge("partitions_with_problem", text)
-        causes = Counter(problem.cause for each in partitions if (problem := each.worst_problem) is not None)
+        causes = Counter(
+            problem.cause for partition in partitions if (problem := partition.worst_problem) is not None
+        )
         for cause in PartitionProblemCause:
             problems.add(causes[cause], cause=cause.value)
         text = "Time from the receipt of messages until their last ack, seconds."

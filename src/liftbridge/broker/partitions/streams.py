@@ -268,7 +268,9 @@ class ReplicaManager:
     async def _update_outdated_intakes(self) -> None:
         names = self._outdated_intakes
         self._outdated_intakes = set()
-        async for partition in in_slices([each for name in sorted(names) for each in self.of_stream(name)]):
+        async for partition in in_slices(
+            [partition for name in sorted(names) for partition in self.of_stream(name)]
+        ):
             with contained("standby", partition):
                 partition.intake.apply_settings()
 
@@ -328,7 +330,7 @@ class ReplicaManager:
 
     def positions(self, replicas: Collection[PartitionKey]) -> dict[PartitionKey, LogEndPosition]:
         """Return the ends of the logs of local replicas. Replicas whose position is unknown are left out."""
-        found = {}
+        by_partition = {}
         for stream_id, partition_id in replicas:
             partition = self.replica((stream_id, partition_id))
             local = self._local.get(stream_id)
@@ -336,8 +338,8 @@ class ReplicaManager:
             if partition is None and (local is None or local.complete.is_set()):
                 position = candidacy.LOST
             if position is not None:
-                found[stream_id, partition_id] = position
-        return found
+                by_partition[stream_id, partition_id] = position
+        return by_partition
 
     @property
     def proven(self) -> bool:
@@ -350,9 +352,13 @@ class ReplicaManager:
     async def wait_paused(self, stream: StreamRecord, partition_ids: Sequence[int]) -> None:
         """Wait until paused partitions have released their resources."""
         chosen = [self.replica((stream.stream_id, partition_id)) for partition_id in partition_ids]
-        for each in chosen:
-            if each is not None and each.state is ReplicaState.PAUSED and not each.replicates_only:
-                await each.wait_closed()
+        for partition in chosen:
+            if (
+                partition is not None
+                and partition.state is ReplicaState.PAUSED
+                and not partition.replicates_only
+            ):
+                await partition.wait_closed()
 
     # -- changes of the metadata -------------------------------------------------------------------------
 
@@ -445,7 +451,7 @@ class ReplicaManager:
         if local is None or local.resume_all != stream.resume_all:
             self._on_stream_changed(stream)
             return
-        partitions = [stream.partitions[each] for each in partition_ids if each < local.created]
+        partitions = [stream.partitions[number] for number in partition_ids if number < local.created]
         self._apply_metadata(local, stream, partitions, partition_settings(self._config, stream))
 
     async def _create_in_slices(self, local: LocalStream, stream_id: uuid.UUID) -> None:

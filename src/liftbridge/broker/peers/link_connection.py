@@ -290,7 +290,7 @@ class LinkConnection:
             last_accepted = http2.parse_uint32(payload[:4], "GOAWAY") & http2.MAX_STREAM_ID
             reason = bytes(payload[8:]).decode("utf-8", "replace") or "no reason given"
             self.retire(reason)
-            for stream in [each for each in self._streams.values() if each.id > last_accepted]:
+            for stream in [stream for stream in self._streams.values() if stream.id > last_accepted]:
                 text = f"{self.address} takes no calls: {reason}"
                 self._end_call(stream, UnavailableError.of(Reason.UNAVAILABLE, text))
 

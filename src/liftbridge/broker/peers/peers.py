@@ -231,9 +231,9 @@ class PeerLinkManager:
 
     def _want(self, node: int) -> None:
         """Request a connection to a Raft node."""
-        found = self._address_book.by_node(node)
-        if found is not None:
-            self._demanded[found[0]] = trio.current_time()
+        known = self._address_book.by_node(node)
+        if known is not None:
+            self._demanded[known[0]] = trio.current_time()
             self._demand.set()
 
     async def ask(self, node: int, kind: str, payload: bytes) -> bytes:
@@ -272,16 +272,16 @@ class PeerLinkManager:
 
     async def cluster_of(self, server_id: str) -> uuid.UUID | None:
         """Connect to a server and return its cluster. None if it has none or does not answer."""
-        found = await self.identity_at(server_id, self._address_book.by_server(server_id))
-        return None if found is None else found.cluster_id
+        identity = await self.identity_at(server_id, self._address_book.by_server(server_id))
+        return None if identity is None else identity.cluster_id
 
     async def cluster_or_failure(self, server_id: str) -> uuid.UUID | str:
         """Return a server's cluster like `cluster_of`, or a description of the failure and the
         addresses tried."""
         addresses = self._address_book.by_server(server_id)
-        found, reason = await self._ask_identity(server_id, addresses)
-        if found is not None:
-            return found.cluster_id
+        identity, reason = await self._ask_identity(server_id, addresses)
+        if identity is not None:
+            return identity.cluster_id
         tried = ", ".join(f"{host}:{port}" for host, port in addresses)
         return f"{server_id} does not answer at {tried} ({reason or 'it belongs to no cluster yet'})"
 
@@ -297,17 +297,17 @@ class PeerLinkManager:
 
         The claim is not authenticated, so this also works if the server has a different secret.
         """
-        found: list[ServerIdentity] = []
+        identities: list[ServerIdentity] = []
 
         async def ask(server_id: str, pipe: OutgoingPeerCall) -> None:
             handshake = LinkHandshake(
                 HandshakeChannel(pipe), PeerLinkKind.CLUSTER, self._own(), b"", self._level
             )
             with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
-                found.append(_member(await handshake.ask_claim(server_id)))
+                identities.append(_member(await handshake.ask_claim(server_id)))
 
         await self._dial(server_id, addresses, ask, PeerLinkKind.CLUSTER)
-        return found[0].cluster_id if found else None
+        return identities[0].cluster_id if identities else None
 
     async def _try_to_reach(self, server_id: str) -> str:
         """Connect to a server at its advertised addresses. Return the reason for a failure, or ""."""
@@ -317,17 +317,17 @@ class PeerLinkManager:
         self, server_id: str, addresses: Sequence[tuple[str, int]]
     ) -> tuple[ServerIdentity | None, str]:
         """Return a server's identity like `identity_at`, and the reason if it could not be reached."""
-        found: list[ServerIdentity] = []
+        identities: list[ServerIdentity] = []
         answers = 0
 
         async def ask(server_id: str, pipe: OutgoingPeerCall) -> None:
             nonlocal answers
             _, other = await self._handshake_with(self._own(), server_id, pipe, PeerLinkKind.CLUSTER)
             answers += 1
-            found.append(_member(other))
+            identities.append(_member(other))
 
         reason = await self._dial(server_id, addresses, ask, PeerLinkKind.CLUSTER)
-        return found[0] if found else None, "" if answers else reason
+        return identities[0] if identities else None, "" if answers else reason
 
     # Data and publish links
 

@@ -52,7 +52,7 @@ class ProducerLookup:
                 await self._partitions.pausing.resumed(stream.name, partition.id)
             elif not partition.leader:  # waiting would delay the call's other streams
                 raise _unknown(partition.id, "it has no leader")
-        found = await self._requests.ask_leaders(
+        responses = await self._requests.ask_leaders(
             stream.name,
             range(len(former)),
             PRODUCER_NUMBERS,
@@ -61,11 +61,11 @@ class ProducerLookup:
             is_final=lambda _, answer: not answer.problem
             or self._state.stream_by_id(stream.stream_id) is None,
         )
-        for number, response in found.pending.items():
+        for number, response in responses.pending.items():
             problem = response if isinstance(response, NoResponse) else response.problem
             raise _unknown(number, problem)
-        positions = [position for answer in found.answers for position in answer.positions]
-        numbers = {earlier: [0] * earlier for earlier in sorted({each.count for each in positions})}
+        positions = [position for answer in responses.answers for position in answer.positions]
+        numbers = {earlier: [0] * earlier for earlier in sorted({position.count for position in positions})}
         for position in positions:
             numbers[position.count][position.partition] = position.next_number
         return list(numbers.values())

@@ -43,8 +43,8 @@ class PublishService(BaseServerService):
     async def stop(self) -> None:
         await self.supervisor.drain(DRAIN_TIMEOUT)
 
-    def add_metrics(self, found: MetricFamilies) -> None:
+    def add_metrics(self, metrics: MetricFamilies) -> None:
         text = "Publish calls that wait because a partition has as many messages in flight as it can ack."
-        found.gauge("publish_calls_waiting", text, self.admission.waiting_calls)
+        metrics.gauge("publish_calls_waiting", text, self.admission.waiting_calls)
         text = "Messages that this server has resent because their leader or the link to it has failed."
-        found.counter("messages_resent_total", text, self._lanes.resent)
+        metrics.counter("messages_resent_total", text, self._lanes.resent)

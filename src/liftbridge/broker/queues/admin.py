@@ -85,13 +85,13 @@ class QueueAdmin:
         """Return the streams and groups of the queues that match. An empty name matches all."""
         self._queues.check_usable()
         store = self._queues.store
-        found = set()
+        queue_names = set()
         for number in [store.partition_of(stream)] if stream else range(len(store.cursors().partitions)):
-            found |= {(name.stream, name.group) for name in await store.names(number, stream)}
-        if any(name not in self._leaders.state.streams for name, _ in found):
+            queue_names |= {(name.stream, name.group) for name in await store.names(number, stream)}
+        if any(name not in self._leaders.state.streams for name, _ in queue_names):
             await self._leaders.refresh()
         streams = self._leaders.state.streams
-        return sorted(each for each in found if each[0] in streams and group in ("", each[1]))
+        return sorted(each for each in queue_names if each[0] in streams and group in ("", each[1]))
 
     async def describe(self, stream: str, group: str) -> pb.DescribeQueuesResponse:
         """Describe the matching queues. A partition whose leader does not respond has its `error` set."""

@@ -57,11 +57,11 @@ async def _state_of(queue: RunningQueue, offset: int) -> pb.JobState:
     while commands.is_unopened(core, offset):
         if offset >= core.end:
             return pb.FINISHED
-        found = read_jobs((await queue.read(offset, offset + 1))[0])
+        jobs = read_jobs((await queue.read(offset, offset + 1))[0])
         if commands.is_unopened(core, offset):
-            due = found.dues.get(offset, 0)
+            due = jobs.dues.get(offset, 0)
             is_delayed = isinstance(due, int) and due > now().wall
-            return pb.FINISHED if offset not in found.offsets else pb.DELAYED if is_delayed else pb.WAITING
+            return pb.FINISHED if offset not in jobs.offsets else pb.DELAYED if is_delayed else pb.WAITING
     await _unpack(queue, offset)
     return commands.state_of(core, offset)
 

@@ -139,15 +139,15 @@ class DeadJobManager:
         while at < len(offsets) and size < MAX_BYTES:
             near = offsets[at : bisect_left(offsets, offsets[at] + 4 * MAX_READ_GAP)]
             frames, next_offset = await self._queue.read(near[0], near[-1] + 1, near)
-            found = {message.offset: message for message in messages_in(frames)}
+            by_offset = {message.offset: message for message in messages_in(frames)}
             for offset in near[: bisect_left(near, next_offset)]:
                 at += 1
-                if offset not in found:
+                if offset not in by_offset:
                     removed.append(offset)
                     continue
                 job = self._core.state.jobs.tracked[offset]
                 group = self._queue.name.group
-                letters[offset] = letter_of(found[offset], self._id, group, job.reason, job.failures)
+                letters[offset] = letter_of(by_offset[offset], self._id, group, job.reason, job.failures)
                 size += len(letters[offset])
         return letters, removed
 

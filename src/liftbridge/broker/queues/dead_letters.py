@@ -91,7 +91,7 @@ def _longer_retention(config: ServerConfig, of: StreamRecord, dead: StreamRecord
     The dead-letter stream holds the dead letters of all partitions and groups, so no size limit would be
     safe. 0 means no limit.
     """
-    job, letter = (in_effect(each, partition_settings(config, each)) for each in (of, dead))
+    job, letter = (in_effect(record, partition_settings(config, record)) for record in (of, dead))
     needed = {name: 0 for name in ("retention_max_bytes", "retention_max_messages") if getattr(letter, name)}
     job_age = job.retention_max_age_ms or 0
     letter_age = letter.retention_max_age_ms or 0
@@ -196,21 +196,21 @@ class DeadLetterStore:
 
         `job` restricts the search to the job with that offset. Jobs in `skip` are omitted.
         """
-        found: list[queue_pb2.DeadJob] = []
+        dead_jobs: list[queue_pb2.DeadJob] = []
         since = max(start, letters.first)
         stream = await self.find_stream(of.stream) if since < letters.until else None
         if stream is None or stream.stream_id.bytes != letters.stream_id:
-            return found
+            return dead_jobs
         request = pb.LettersRequest(
             queue=queue_id(of, group, letters), most=most, job=() if job is None else (job,)
         )
-        while since < letters.until and len(found) < most:
+        while since < letters.until and len(dead_jobs) < most:
             request.since = since
             request.until = letters.until
             answer = await self.ask(stream, request)
             # Servers of version 0.3 fill only `offsets` and `jobs`.
             columns = answer.offsets, answer.jobs, answer.reasons, answer.deliveries, answer.timestamps
-            found += (
+            dead_jobs += (
                 queue_pb2.DeadJob(
                     partition=of.metadata.id,
                     offset=offset,
@@ -223,7 +223,7 @@ class DeadLetterStore:
                 if letter not in letters.settled and offset not in skip
             )
             since = answer.next
-        return found[:most]
+        return dead_jobs[:most]
 
     async def ask(self, stream: StreamRecord, request: pb.LettersRequest) -> pb.LettersAnswer:
         request.stream = stream.name
@@ -242,7 +242,9 @@ class DeadLetterStore:
         try:
             async with lock:
                 end = await committed(partition, leader_role)
-                stored = {_origin(each) async for each in self._scan(partition, request, request.since, end)}
+                stored = {
+                    _origin(letter) async for letter in self._scan(partition, request, request.since, end)
+                }
                 self._append_missing(partition, leader_role, request.letters, stored)
                 return pb.LettersAnswer(next=await committed(partition, leader_role))
         finally:
@@ -283,7 +285,7 @@ class DeadLetterStore:
         Restored and mirrored dead letters have the namespace of their original cluster, so the filter matches
         any namespace, unless the stream's own subjects could let ordinary messages match it too.
         """
-        records_such = any(each.endswith((DEAD_LETTER_SUFFIX, "*", ">")) for each in stream.subjects)
+        records_such = any(subject.endswith((DEAD_LETTER_SUFFIX, "*", ">")) for subject in stream.subjects)
         return self._subject if records_such else b"*" + DEAD_LETTER_SUFFIX.encode()
 
     async def _find(self, partition: PartitionReplica, request: pb.LettersRequest) -> pb.LettersAnswer:

@@ -121,7 +121,7 @@ def open_jobs(state: QueueState) -> list[pb.OpenJob]:
 
 
 def add_metrics(
-    found: MetricFamilies, described: Mapping[tuple[str, int, str], pb.QueuePartition], max_labelled: int
+    metrics: MetricFamilies, described: Mapping[tuple[str, int, str], pb.QueuePartition], max_labelled: int
 ) -> None:
     """Add the queue metrics. Only the `max_labelled` queues with the oldest jobs get series of their own."""
     wall = time.time_ns()
@@ -129,18 +129,18 @@ def add_metrics(
         key: max(0, wall - each.oldest_timestamp) / SECOND if each.oldest_timestamp else 0
         for key, each in described.items()
     }
-    gauges = [(found.gauge(name, text), field) for name, field, text in _GAUGES]
-    counters = [(found.counter(name, text), field) for name, field, text in _COUNTERS]
-    workers = found.gauge("queue_workers", "Workers of a queue.")
-    oldest = found.gauge("queue_oldest_seconds", "Age of the oldest job that is waiting or in progress.")
-    for key, each in found.worst("queue", described.items(), max_labelled, lambda item: ages[item[0]]):
+    gauges = [(metrics.gauge(name, text), field) for name, field, text in _GAUGES]
+    counters = [(metrics.counter(name, text), field) for name, field, text in _COUNTERS]
+    workers = metrics.gauge("queue_workers", "Workers of a queue.")
+    oldest = metrics.gauge("queue_oldest_seconds", "Age of the oldest job that is waiting or in progress.")
+    for key, queue in metrics.worst("queue", described.items(), max_labelled, lambda item: ages[item[0]]):
         labels = {"stream": key[0], "partition": str(key[1]), "group": key[2]}
         for family, field in (*gauges, *counters):
-            family.add(int(getattr(each, field)), **labels)
-        workers.add(len(each.workers), **labels)
+            family.add(int(getattr(queue, field)), **labels)
+        workers.add(len(queue.workers), **labels)
         oldest.add(ages[key], **labels)
-    found.gauge(
+    metrics.gauge(
         "queue_oldest_seconds_max", "Age of the oldest job of any queue.", max(ages.values(), default=0)
     )
     full = sum(bool(each.limit) for each in described.values())
-    found.gauge("queues_full", "Queues that have reached queues.max.open.jobs in a partition.", full)
+    metrics.gauge("queues_full", "Queues that have reached queues.max.open.jobs in a partition.", full)

@@ -38,16 +38,16 @@ _METRICS = {
 
 def by_cause(streams: ReplicaManager, queues: Iterable[RunningQueue]) -> dict[str, list[ServerProblem]]:
     """Return the problems of this server's queues and delayed jobs by cause, without duplicates."""
-    found = [problem for queue in queues for problem in _problems_of(queue)]
+    problems = [problem for queue in queues for problem in _problems_of(queue)]
     if streams.counts.has_delays:
-        found += problems_of_delays(streams)
-    return {cause: [each for each in dict.fromkeys(found) if each.cause == cause] for cause in _METRICS}
+        problems += problems_of_delays(streams)
+    return {cause: [each for each in dict.fromkeys(problems) if each.cause == cause] for cause in _METRICS}
 
 
-def add_problem_metrics(found: MetricFamilies, problems: Mapping[str, list[ServerProblem]]) -> None:
+def add_problem_metrics(metrics: MetricFamilies, problems: Mapping[str, list[ServerProblem]]) -> None:
     """Add a gauge with the number of queue problems for each cause."""
     for cause, (name, text) in _METRICS.items():
-        found.gauge(name, text, len(problems[cause]))
+        metrics.gauge(name, text, len(problems[cause]))
 
 
 def _problems_of(queue: RunningQueue) -> Iterator[ServerProblem]:

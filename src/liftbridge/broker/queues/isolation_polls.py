@@ -42,7 +42,7 @@ class WorkerIsolationCoordinator:
         # Skip partitions that have no leader, or whose leader's version does not support these polls. Waiting
         # for them would mean that no suspect job is ever confirmed to have run alone.
         able = {each.id for each in state.brokers.values() if each.feature_level >= FORMAT_LEVEL}
-        found = await self._leaders.requests.ask_leaders(
+        responses = await self._leaders.requests.ask_leaders(
             name.stream,
             [
                 each.id
@@ -54,9 +54,9 @@ class WorkerIsolationCoordinator:
             POLL_TIMEOUT,
             is_final=lambda _, answer: is_final(answer),
         )
-        if found.pending or any(isinstance(answer, Status) for answer in found.answers):
+        if responses.pending or any(isinstance(answer, Status) for answer in responses.answers):
             return set(workers)
-        return {worker for answer in found.answers for worker in answer.busy}
+        return {worker for answer in responses.answers for worker in answer.busy}
 
     async def _answer(self, request: pb.IsolationPoll) -> pb.IsolationAnswer:
         name = request.name

@@ -39,7 +39,7 @@ class LegacyFailureReasonIndex:
 
     def of_erased_jobs(self, state: ClusterState, table: QueueStateTable) -> list[int]:
         """Return the offsets of the superseded records that contain the failure reason of an erased job."""
-        found = set()
+        erased_offsets = set()
         for (name, number), jobs in self._records.items():
             stream = state.streams.get(name)
             if stream is None or number >= len(stream.partitions):
@@ -48,5 +48,5 @@ class LegacyFailureReasonIndex:
                 for offset, key in jobs[job]:
                     current = pb.Page.FromString(table.value(key)).dying
                     if not any(each.offset == job and each.reason != UNKNOWN_REASON for each in current):
-                        found.add(offset)
-        return sorted(found)
+                        erased_offsets.add(offset)
+        return sorted(erased_offsets)

@@ -287,9 +287,9 @@ class QueueManager:
             else:
                 yield queue
 
-    def add_metrics(self, found: MetricFamilies) -> None:
+    def add_metrics(self, metrics: MetricFamilies) -> None:
         """Add the queue metrics from the last refresh."""
-        add_metrics(found, self._described, self._max_metrics)
+        add_metrics(metrics, self._described, self._max_metrics)
 
 
 def _subject(key: QueueKey) -> str:

@@ -129,24 +129,26 @@ class QuotaService(BaseServerService):
         for name, (_, rate) in islice(self._exceeded.items(), MAX_NAMED):
             yield cluster_pb2.ReachedQuota(quota=quota.key, limit=quota.rate, stream=name, from_nats=rate)
 
-    def add_metrics(self, found: MetricFamilies) -> None:
-        limit = found.gauge("quota_limit", "The quotas that are set, per second.")
-        slowed = found.gauge(
+    def add_metrics(self, metrics: MetricFamilies) -> None:
+        limit = metrics.gauge("quota_limit", "The quotas that are set, per second.")
+        slowed = metrics.gauge(
             "quota_slowed", "Clients or streams that a quota has slowed down in the last 10 s."
         )
-        delays = found.counter("quota_delays_total", "How often calls have waited for a quota.")
-        seconds = found.counter("quota_delay_seconds_total", "Total time that calls have waited for a quota.")
+        delays = metrics.counter("quota_delays_total", "How often calls have waited for a quota.")
+        seconds = metrics.counter(
+            "quota_delay_seconds_total", "Total time that calls have waited for a quota."
+        )
         for quota in self._all:
             limit.add(quota.rate, quota=quota.key)
             slowed.add(len(quota.slowed()), quota=quota.key)
             delays.add(quota.delays, quota=quota.key)
             seconds.add(quota.delay_seconds, quota=quota.key)
         text = "Unary calls that were refused, because they could not wait for a quota."
-        found.counter("quota_refusals_total", text, self._publishing.refused)
+        metrics.counter("quota_refusals_total", text, self._publishing.refused)
         text = "Bytes that programs have published directly to NATS, which no quota can slow down."
-        found.counter("quota_from_nats_bytes_total", text, self._streams.counts.bytes_from_nats)
+        metrics.counter("quota_from_nats_bytes_total", text, self._streams.counts.bytes_from_nats)
         text = "Bytes published directly to NATS in excess of the stream's quota."
-        found.counter("quota_from_nats_excess_bytes_total", text, self._excess)
+        metrics.counter("quota_from_nats_excess_bytes_total", text, self._excess)
 
 
 @lru_cache(4096)

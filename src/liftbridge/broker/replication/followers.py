@@ -311,10 +311,10 @@ class LedPartitionRegistry(SendCycle):
         metadata = partition.metadata
         brokers = self._controller.state.registry
         return [
-            each
-            for each in metadata.replicas
-            if each not in metadata.isr
-            and not is_needed(each, metadata, partition.stream.guarantees, brokers)
+            broker
+            for broker in metadata.replicas
+            if broker not in metadata.isr
+            and not is_needed(broker, metadata, partition.stream.guarantees, brokers)
         ]
 
     def _retry_acks(self) -> None:

@@ -327,7 +327,7 @@ class LeaderHandoverBuffer:
 
     async def _asked(self, message: internal_pb2.PartitionsMoving) -> list[PartitionKey]:
         await self._controller.consensus.wait_applied(message.applied)
-        return [decode_key(each) for each in message.partitions]
+        return [decode_key(encoded) for encoded in message.partitions]
 
     # -- on the new leader
 
@@ -369,4 +369,4 @@ class LeaderHandoverBuffer:
             count = len(question.partitions)
             logger.warning("%s does not send the held messages of %d partitions: %s", broker, count, answer)
             return {}
-        return {decode_key(each.partition): each for each in answer.partitions}
+        return {decode_key(entry.partition): entry for entry in answer.partitions}

@@ -61,9 +61,9 @@ class HoleFetcher:
             each for each in dict.fromkeys((*metadata.replicas, *departing)) if each != self._requests.own
         ]
         sources = sorted(others, key=lambda each: (each != metadata.leader, each not in metadata.isr))
-        for each in damage:
-            missing = [(each.first_offset, each.next_offset)]
-            if each.first_offset < each.next_offset:  # otherwise only an epoch's marker is missing
+        for damaged in damage:
+            missing = [(damaged.first_offset, damaged.next_offset)]
+            if damaged.first_offset < damaged.next_offset:  # otherwise only an epoch's marker is missing
                 missing = list(without(missing, given_up))
             for source in sources:
                 if source not in self.unanswered:

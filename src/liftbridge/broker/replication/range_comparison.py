@@ -147,13 +147,13 @@ class ReplicaRangeComparator:
                 replica.log.reader.digests, first, next_offset, RANGE_BYTES
             )
             await trio.to_thread.run_sync(self._spend, read)
-            found = _ReplicaComparisonResults(self._broker)
+            results = _ReplicaComparisonResults(self._broker)
             others = [each for each in replica.metadata.isr if each != self._broker]
             for broker in others:
                 reached = min(
-                    reached, await self._compare_with(broker, replica, first, reached, digests, found)
+                    reached, await self._compare_with(broker, replica, first, reached, digests, results)
                 )
-            found.add_to(differences, others, reached)
+            results.add_to(differences, others, reached)
             first = reached
         return differences
 
@@ -164,7 +164,7 @@ class ReplicaRangeComparator:
         first: int,
         next_offset: int,
         digests: bytes,
-        found: _ReplicaComparisonResults,
+        results: _ReplicaComparisonResults,
     ) -> int:
         """Compare a range with one replica. Returns the offset at which the comparison ended."""
         question = internal_pb2.CompareRange(
@@ -176,14 +176,14 @@ class ReplicaRangeComparator:
         )
         answer = await self._requests.ask(broker, COMPARE_RANGE, question, REQUEST_TIMEOUT)
         if isinstance(answer, NoResponse) or answer.refusal:
-            found.silent.add(broker)
+            results.silent.add(broker)
             return next_offset
         if answer.equal:
             return next_offset
-        found.answers[broker] = answer.digests
+        results.answers[broker] = answer.digests
         for offset, own, other in differing_digests(digests, answer.digests):
-            found.own[offset] = own
-            found.others[offset][broker] = other
+            results.own[offset] = own
+            results.others[offset][broker] = other
         return min(next_offset, answer.next) if answer.next > first else next_offset
 
 

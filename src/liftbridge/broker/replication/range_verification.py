@@ -63,19 +63,21 @@ async def verify(
         replacements = log.replacements
         shared_end = suppliable_end_for(replica, asked)
         limit = min(asked.next, shared_end)
-        reached, found = await trio.to_thread.run_sync(verify_range, log, asked.first, limit, REQUEST_BYTES)
+        reached, damaged_ranges = await trio.to_thread.run_sync(
+            verify_range, log, asked.first, limit, REQUEST_BYTES
+        )
     except (OSError, LogError) as error:
         return internal_pb2.VerifiedRange(refusal=f"it cannot read its log: {error}")
     if log.replacements != replacements:
         return internal_pb2.VerifiedRange(refusal="its log has changed during the read")
     end = reached if reached < limit else asked.next
     answer = internal_pb2.VerifiedRange(next=end, shared_end=shared_end, log_start=log.start_offset)
-    for first, next_offset in (*found, *overlap(log.holes, [(asked.first, end)])):
+    for first, next_offset in (*damaged_ranges, *overlap(log.holes, [(asked.first, end)])):
         answer.damaged.add(first=first, next=next_offset)
         repairer.report(replica, first, "replica")
     if answer.damaged and question.offered_by:
         repairer.add_source(replica, question.offered_by)
         if replica.metadata.paused:  # its log may be open only during this request
-            for each in answer.damaged:
-                await replica.replica_log.repaired(each.first, "replica")
+            for damaged in answer.damaged:
+                await replica.replica_log.repaired(damaged.first, "replica")
     return answer

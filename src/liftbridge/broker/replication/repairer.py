@@ -128,26 +128,26 @@ class _PartitionRepairState:
         """
         finder = self.findings.pop(offset).finder
         for place, other in list(self.findings.items()):
-            if other.damage is not None and all(_overlap(each, examined) for each in other.damage):
+            if other.damage is not None and all(_overlap(hole, examined) for hole in other.damage):
                 del self.findings[place]
-        for each in left:
+        for damaged in left:
             finding = self.findings.setdefault(
-                int(each.path.stem), _SegmentDamage(finder, [], lost, unanswered)
+                int(damaged.path.stem), _SegmentDamage(finder, [], lost, unanswered)
             )
             if finding.damage is not None:  # otherwise the segment has yet to be examined
-                finding.damage.append(each)
+                finding.damage.append(damaged)
 
 
 class DamagedLogRepairer:
     """Repairs the partitions of this server while `run` runs.
 
     Attributes:
-        found: the number of damaged ranges, by the component that found them.
+        damage_by_finder: the number of damaged ranges, by the component that found them.
         repaired_ranges, repaired_offsets: counters of successful repairs.
     """
 
     def __init__(self, requests: RequestRouter, controller: MetadataController) -> None:
-        self.found: Counter[str] = Counter()
+        self.damage_by_finder: Counter[str] = Counter()
         self.repaired_ranges = 0
         self.repaired_offsets = 0
         self._broker = requests.own
@@ -173,7 +173,7 @@ class DamagedLogRepairer:
         """Return how many offsets a replica lacks that another one may have."""
         case = self._cases.get(partition)
         findings = () if case is None else case.findings.values()
-        return sum(_size(each.damage or ()) for each in findings if not each.lost)
+        return sum(_size(finding.damage or ()) for finding in findings if not finding.lost)
 
     # -- reports -----------------------------------------------------------------------------------------
 
@@ -181,10 +181,10 @@ class DamagedLogRepairer:
         """Report the damage that was found while opening a log."""
         if damage:
             case = self._case(partition)
-            for each in damage:
-                self._log(case, each, "start")
-                finding = case.findings.setdefault(int(each.path.stem), _SegmentDamage("start", []))
-                finding.damage = [*(finding.damage or ()), each]
+            for damaged in damage:
+                self._log(case, damaged, "start")
+                finding = case.findings.setdefault(int(damaged.path.stem), _SegmentDamage("start", []))
+                finding.damage = [*(finding.damage or ()), damaged]
             self._describe(case)
             self._begin(case)
 
@@ -226,8 +226,8 @@ class DamagedLogRepairer:
 
     def retry(self, partition: RepairableReplica | None = None) -> None:
         """End the backoff of one partition or of all, because the metadata has changed."""
-        for each in self._cases if partition is None else [partition]:
-            if (case := self._cases.get(each)) is not None:
+        for replica in self._cases if partition is None else [partition]:
+            if (case := self._cases.get(replica)) is not None:
                 case.changed_cluster = True
                 case.reported.set()
 
@@ -327,8 +327,8 @@ class DamagedLogRepairer:
             return False  # the log is about to be reopened
         finder = case.findings[offset].finder
         damage = await self._in_thread(partition, partial(log.reader.damage_at, offset))
-        for each in damage:
-            self._log(case, each, finder)
+        for damaged in damage:
+            self._log(case, damaged, finder)
         holes = _ranges(damage)
         fetched = HoleFetcher(self.requests, partition)
         given_up = overlap(holes, partition.metadata.erasures.given_up)
@@ -350,7 +350,7 @@ class DamagedLogRepairer:
         left = await self._fill(case, offset, damage, fetched, given_up)
         # The repair may have uncovered more damage. Other replicas have not been asked for those offsets yet,
         # so they do not count as lost.
-        found_since = [each for each in left if not _overlap(each, damage)]
+        found_since = [hole for hole in left if not _overlap(hole, damage)]
         all_answered = not fetched.unanswered and case.departing.issubset(departing)
         lost = not found_since and all_answered and fetched.has_asked_for_all
         case.replace(offset, damage, left, fetched.unanswered, lost=lost)
@@ -384,11 +384,11 @@ class DamagedLogRepairer:
         """Write what was fetched or given up into the segment with `offset`, and return the damage left."""
         partition = case.partition
         log = partition.log
-        copied = [*fetched.copied, *(given_up_range(*each, log.epochs) for each in given_up)]
-        needs_no_message = any(each.first_offset == each.next_offset for each in damage)
+        copied = [*fetched.copied, *(given_up_range(*offsets, log.epochs) for offsets in given_up)]
+        needs_no_message = any(damaged.first_offset == damaged.next_offset for damaged in damage)
         if not copied and not (needs_no_message and case.has_sources):
             return damage
-        copied.sort(key=lambda each: (each.first, each.next_offset))
+        copied.sort(key=lambda copy: (copy.first, copy.next_offset))
         left = await self._in_thread(partition, partial(log.maintenance.fill, offset, copied))
         ids = await trio.to_thread.run_sync(log.ids_of, fetched.copied)
         log.deduplication.merge_ids(ids, partition.metadata.purged, log.next_offset)
@@ -408,13 +408,15 @@ class DamagedLogRepairer:
         # Do not wait for servers of earlier releases. They refuse range requests while they are out of sync,
         # and the hole itself may be what keeps them out of sync.
         running = [
-            each.id for each in state.brokers.values() if each.alive and each.feature_level >= MANIFEST_LEVEL
+            broker.id
+            for broker in state.brokers.values()
+            if broker.alive and broker.feature_level >= MANIFEST_LEVEL
         ]
         if not may_give_up(fetched.unanswered, running, matches_leader=partition.matches_leader):
             return ()
-        for each in accepted:
+        for offsets in accepted:
             operation = GiveUpOffsetsOperation(
-                stream.name, stream.stream_id, metadata.id, *each, metadata.leader_epoch
+                stream.name, stream.stream_id, metadata.id, *offsets, metadata.leader_epoch
             )
             if not state.permits(operation):
                 logger.warning(
@@ -445,7 +447,7 @@ class DamagedLogRepairer:
         key = damage.path.name, damage.first_offset, damage.next_offset
         if key not in case.logged and not 0 < damage.next_offset <= case.partition.log.doubtful_end:
             case.logged.add(key)
-            self.found[finder] += 1
+            self.damage_by_finder[finder] += 1
             logger.error("%s: %s", case.partition, damage)
 
     def _log_repaired(
@@ -463,25 +465,25 @@ class DamagedLogRepairer:
                 named_ranges(given_up),
             )
         repaired = [
-            each for each in damage if not _overlap(each, left) and not overlap(given_up, _ranges([each]))
+            hole for hole in damage if not _overlap(hole, left) and not overlap(given_up, _ranges([hole]))
         ]
         self.repaired_ranges += len(repaired)
         skipped = sum(next_offset - first for first, next_offset in given_up)
         self.repaired_offsets += max(0, _size(damage) - _size(left) - skipped)
-        for each in repaired:
+        for damaged in repaired:
             what = "damage that affected no message is"
-            if each.next_offset > each.first_offset:
-                what = f"the offsets {each.first_offset} to {each.next_offset - 1} are"
+            if damaged.next_offset > damaged.first_offset:
+                what = f"the offsets {damaged.first_offset} to {damaged.next_offset - 1} are"
             source = " and ".join(fetched.sources) or "the local data"
-            logger.warning("%s: %s repaired from %s in %s", partition, what, source, each.path)
+            logger.warning("%s: %s repaired from %s in %s", partition, what, source, damaged.path)
 
     def _describe(self, case: _PartitionRepairState) -> None:
         """Publish the remaining damage as a problem of the partition."""
         findings = case.findings.values()
         partition = case.partition
-        lost = _ranges(each for finding in findings if finding.lost for each in finding.damage or ())
+        lost = _ranges(damaged for finding in findings if finding.lost for damaged in finding.damage or ())
         repairable = _ranges(
-            each for finding in findings if not finding.lost for each in finding.damage or ()
+            damaged for finding in findings if not finding.lost for damaged in finding.damage or ()
         )
         unanswered = {source: why for finding in findings for source, why in finding.unanswered.items()}
         parts = [f"no replica has the offsets {named_ranges(lost)} undamaged"] if lost else []
@@ -503,27 +505,27 @@ class DamagedLogRepairer:
                 f"give these messages up with `liftbridge log repair {directory} --accept-loss`"
             )
         brokers = self._controller.state.brokers
-        down = [each for each in brokers.values() if each.state is BrokerState.FENCED]
-        if lost and (names := [each.id for each in down if each.id != self._broker]):
+        down = [broker for broker in brokers.values() if broker.state is BrokerState.FENCED]
+        if lost and (names := [broker.id for broker in down if broker.id != self._broker]):
             advice = f"start {' or '.join(names)} if it has had a replica; otherwise {advice}"
         partition.damage_changed("; ".join(parts), advice)
 
 
 def _ranges(damage: Iterable[DamagedLogRange]) -> OffsetRanges:
-    return joined((each.first_offset, each.next_offset) for each in damage)
+    return joined((damaged.first_offset, damaged.next_offset) for damaged in damage)
 
 
 def _covers(damage: Iterable[DamagedLogRange], offset: int) -> bool:
-    return any(each.first_offset <= offset < each.next_offset for each in damage)
+    return any(damaged.first_offset <= offset < damaged.next_offset for damaged in damage)
 
 
 def _size(damage: Iterable[DamagedLogRange]) -> int:
-    return sum(each.next_offset - each.first_offset for each in damage)
+    return sum(damaged.next_offset - damaged.first_offset for damaged in damage)
 
 
 def _overlap(damage: DamagedLogRange, others: Iterable[DamagedLogRange]) -> bool:
     return any(
-        each.first_offset == damage.first_offset
-        or (each.first_offset < damage.next_offset and damage.first_offset < each.next_offset)
-        for each in others
+        other.first_offset == damage.first_offset
+        or (other.first_offset < damage.next_offset and damage.first_offset < other.next_offset)
+        for other in others
     )

@@ -104,14 +104,16 @@ class ReplicationService(BaseServerService):
         requests.serve(SAVED_PRODUCERS, partial(answer_producers, find))
         return ReplicaRangeComparator(requests, find, spend, damaged)
 
-    def add_metrics(self, found: MetricFamilies) -> None:
+    def add_metrics(self, metrics: MetricFamilies) -> None:
         repairer = self.repairer
         text = "Damaged ranges of offsets that were found in logs, by the part that found them."
-        damage = found.counter("log_damage_found_total", text)
+        damage = metrics.counter("log_damage_found_total", text)
         for finder in FINDERS:
-            damage.add(repairer.found[finder], by=finder)
+            damage.add(repairer.damage_by_finder[finder], by=finder)
         text = "Damaged ranges that were repaired from other replicas."
-        found.counter("log_repairs_total", text, repairer.repaired_ranges)
-        found.counter("log_repaired_offsets_total", "Offsets that were repaired.", repairer.repaired_offsets)
+        metrics.counter("log_repairs_total", text, repairer.repaired_ranges)
+        metrics.counter(
+            "log_repaired_offsets_total", "Offsets that were repaired.", repairer.repaired_offsets
+        )
         text = "Offsets that are known to be damaged in the logs of this server."
-        found.gauge("log_damaged_offsets", text, repairer.damaged_offsets)
+        metrics.gauge("log_damaged_offsets", text, repairer.damaged_offsets)

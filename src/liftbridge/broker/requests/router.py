@@ -128,31 +128,31 @@ class RequestRouter:
             retry: False makes only one attempt.
         """
         late = NoResponse(f"no answer within {seconds:g} seconds", late=True)
-        found = LeaderResponses[Answer]([], dict.fromkeys(partitions, late))
+        responses = LeaderResponses[Answer]([], dict.fromkeys(partitions, late))
         by_leader: defaultdict[str, list[int]] = defaultdict(list)
 
         async def ask(leader: str) -> None:
             led = by_leader[leader]
             response = await self.ask(leader, kind, question(led))
             if isinstance(response, NoResponse) or not is_final(led, response):
-                found.pending.update(dict.fromkeys(led, response))
+                responses.pending.update(dict.fromkeys(led, response))
                 return
-            found.answers.append(response)
+            responses.answers.append(response)
             for number in led:
-                del found.pending[number]
+                del responses.pending[number]
 
         with trio.move_on_after(seconds):
             while True:
                 if prepare is not None:
-                    await prepare(list(found.pending))
+                    await prepare(list(responses.pending))
                 by_leader.clear()
-                for number in found.pending:
+                for number in responses.pending:
                     by_leader[self._leader_of(stream, number) or self.own].append(number)
                 await _run_all(ask, list(by_leader))
-                if not (retry and found.pending):
+                if not (retry and responses.pending):
                     break
                 await trio.sleep(RETRY_DELAY)
-        return found
+        return responses
 
     async def ask_leader(
         self,
@@ -166,7 +166,7 @@ class RequestRouter:
         prepare: Callable[[Collection[int]], Awaitable[object]] | None = None,
     ) -> Answer | NoResponse:
         """Call `ask_leaders` for one partition, and return the final answer or else the last response."""
-        found = await self.ask_leaders(
+        responses = await self.ask_leaders(
             stream,
             [partition],
             kind,
@@ -175,7 +175,7 @@ class RequestRouter:
             is_final=lambda _, answer: is_final(answer),
             prepare=prepare,
         )
-        return found.answers[0] if found.answers else found.pending[partition]
+        return responses.answers[0] if responses.answers else responses.pending[partition]
 
 
 def answered(responses: Mapping[str, Answer | NoResponse]) -> dict[str, Answer]:

@@ -149,7 +149,8 @@ class CursorStateHandler(StreamStateHandler):
             return StreamStateExportPage(())
         page = await stores.cursor_page(stream.name, number, after[4:])
         items = [
-            State(name=each.cursor_id, partition=each.partition, cursor=each.offset) for each in page.cursors
+            State(name=cursor.cursor_id, partition=cursor.partition, cursor=cursor.offset)
+            for cursor in page.cursors
         ]
         number += not page.last
         return StreamStateExportPage(
@@ -168,7 +169,7 @@ class CursorStateHandler(StreamStateHandler):
     async def write(
         self, stores: ConsumerStateStoreSet, stream: StreamRecord, items: Sequence[State]
     ) -> None:
-        await stores.put_cursors(stream, items[0].name, {each.partition: each.cursor for each in items})
+        await stores.put_cursors(stream, items[0].name, {item.partition: item.cursor for item in items})
 
 
 class QueueStateHandler(StreamStateHandler):
@@ -184,7 +185,7 @@ class QueueStateHandler(StreamStateHandler):
 
         try:
             names = sorted(
-                (each for each in await stores.queue_names(stream.name) if key(each) > after), key=key
+                (name for name in await stores.queue_names(stream.name) if key(name) > after), key=key
             )
         except UnreadableStateError as error:
             return StreamStateExportPage((), problem=str(error))
@@ -253,7 +254,7 @@ class ErasureStateHandler(StreamStateHandler):
             if size >= PAGE_BYTES:
                 return StreamStateExportPage(items, b"%d" % partition.id)
             if (erased := partition.erasures).offsets:
-                ids = ids_at(erased.ids, (each for each in erased.offsets if each >= partition.purged))
+                ids = ids_at(erased.ids, (offset for offset in erased.offsets if offset >= partition.purged))
                 erasures = backup_pb2.Erasures(
                     offsets=erased.offsets, forgotten=erased.forgotten, ids=ids, keys=erased.keys
                 )
@@ -262,7 +263,7 @@ class ErasureStateHandler(StreamStateHandler):
         return StreamStateExportPage(items)
 
     def limit(self, item: State, end: int) -> None:
-        item.erasures.offsets[:] = [each for each in item.erasures.offsets if each < end]
+        item.erasures.offsets[:] = [offset for offset in item.erasures.offsets if offset < end]
 
     def clear(self, item: State) -> bool:
         return False

@@ -148,9 +148,9 @@ async def _describe_older(client: lc.Client, name: str, page: StreamExport) -> b
     description.created = (await client.stream(name)).creation_timestamp
     # The credentials that a mirror uses for its source may lack the permission for this call.
     with suppress(lc.PermissionDeniedError):
-        found = (await client.cluster.streams([name])).get(name)
-        if found is not None and found.settings is not None:
-            settings = stream_settings({each: getattr(found.settings, each) for each in SETTINGS})
+        described = (await client.cluster.streams([name])).get(name)
+        if described is not None and described.settings is not None:
+            settings = stream_settings({each: getattr(described.settings, each) for each in SETTINGS})
             description.in_effect = request_of_settings(settings).SerializeToString(deterministic=True)
     return description
 
@@ -184,13 +184,13 @@ def limited(items: Iterable[State], ends: Mapping[int, int]) -> list[State]:
 
 def changes(before: Mapping[ItemKey, State], after: Mapping[ItemKey, State]) -> list[State]:
     """Return the items that must be imported to turn the state `before` into `after`."""
-    found = [item for key, item in after.items() if before.get(key) != item]
+    changed = [item for key, item in after.items() if before.get(key) != item]
     for key in before.keys() - after.keys():
         removal = _copy(before[key])
         kind = kind_of(before[key])
         if kind is not None and kind.clear(removal) and removal != before[key]:
-            found.append(removal)
-    return found
+            changed.append(removal)
+    return changed
 
 
 def _copy(item: State) -> State:

@@ -16,15 +16,15 @@ from liftbridge.client._connections.transport import connect_first, resolve
 
 def listed_addresses(given: Iterable[object]) -> list[str]:
     """Flatten lists of addresses, and split texts at commas. Raises TypeError for anything else."""
-    found: list[str] = []
-    for each in given:
-        if isinstance(each, str):
-            found += filter(None, map(str.strip, each.split(",")))
-        elif isinstance(each, Iterable) and not isinstance(each, bytes):
-            found += listed_addresses(each)
+    addresses: list[str] = []
+    for item in given:
+        if isinstance(item, str):
+            addresses += filter(None, map(str.strip, item.split(",")))
+        elif isinstance(item, Iterable) and not isinstance(item, bytes):
+            addresses += listed_addresses(item)
         else:
-            raise TypeError(f'an address must be a string such as "localhost:9292", not {each!r}')
-    return found
+            raise TypeError(f'an address must be a string such as "localhost:9292", not {item!r}')
+    return addresses
 
 
 class AddressRotation:

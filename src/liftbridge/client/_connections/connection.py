@@ -302,7 +302,7 @@ class GrpcClientCall:
             if messages:
                 self._consume(size)
                 if self.method in SUBSCRIBE_METHODS and HEARTBEAT in messages:
-                    messages = [each for each in messages if each != HEARTBEAT]
+                    messages = [message for message in messages if message != HEARTBEAT]
                     if not messages:
                         continue
                 return messages
@@ -627,7 +627,7 @@ class GrpcClientConnection:
         await self._handshake_done.wait()
         while True:
             # The limits of calls are shorter than that of the connection, so they need finer ticks.
-            limited = self.maybe_proxied or any(each.max_silence < math.inf for each in self._calls.values())
+            limited = self.maybe_proxied or any(call.max_silence < math.inf for call in self._calls.values())
             tick = min(options.keepalive_interval / 2, options.keepalive_timeout / (16 if limited else 4))
             await anyio.sleep(tick)
             received = self._received_in_tick
@@ -646,7 +646,7 @@ class GrpcClientConnection:
                 return
 
     def _fail_silent_calls(self, tick: float, *, busy: bool) -> None:
-        for call in [each for each in self._calls.values() if each.max_silence < math.inf]:
+        for call in [call for call in self._calls.values() if call.max_silence < math.inf]:
             # A proxy routes each call separately, so other traffic must not excuse a long-lived one.
             queued = busy and not (self.maybe_proxied and call.id in self._long_lived)
             if call.silence.advance(tick, excused=queued or call.is_backlogged) >= call.max_silence:
@@ -658,12 +658,12 @@ class GrpcClientConnection:
             with self._alarm:
                 await anyio.sleep_forever()
             now = self._now()
-            for call in [each for each in self._calls.values() if each.deadline <= now]:
+            for call in [call for call in self._calls.values() if call.deadline <= now]:
                 if call.extended_deadline is not None:
                     call.deadline = call.extended_deadline()
                 if call.deadline <= now:
                     call.cancel(_OverdueCallError.of(Reason.DEADLINE_EXCEEDED, ""))
-            due = min((each.deadline for each in self._calls.values()), default=math.inf)
+            due = min((call.deadline for call in self._calls.values()), default=math.inf)
             self._alarm = anyio.CancelScope(deadline=due)
 
     # Calls.

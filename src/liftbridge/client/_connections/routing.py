@@ -182,7 +182,7 @@ class RpcRouter:
         with anyio.move_on_after(_BOOTSTRAP_DELAY):
             if (direct := await self.relays.direct(advertised, lasting=False)) is not None:
                 return direct
-        address = next(each for each in self._addresses.ordered if each in self._bootstrap)
+        address = next(address for address in self._addresses.ordered if address in self._bootstrap)
         connection = await self._pool.get(address)
         self._addresses.prefer(address)
         return connection
@@ -203,11 +203,11 @@ class RpcRouter:
         generation = self.streams.generation
         raw = await self.call("FetchMetadata", request.SerializeToString(), timeout or self._options.timeout)
         response = api_pb2.FetchMetadataResponse.FromString(raw)
-        found = metadata_of(response)
+        metadata = metadata_of(response)
         self.forwards = response.forwardsCalls
-        self.streams.store(streams, found.streams, generation)
-        self._update_brokers(found)
-        return found
+        self.streams.store(streams, metadata.streams, generation)
+        self._update_brokers(metadata)
+        return metadata
 
     async def takes_numbers(self) -> bool:
         """Return whether the cluster deduplicates messages by sequence number.
@@ -223,12 +223,12 @@ class RpcRouter:
                 await self.discover()
         return self._takes_numbers
 
-    def _update_brokers(self, found: Metadata) -> None:
-        self._takes_numbers = found.producer_numbers
+    def _update_brokers(self, metadata: Metadata) -> None:
+        self._takes_numbers = metadata.producer_numbers
         self._numbers_checked_at = anyio.current_time()
-        self._brokers = found.brokers
-        self.leaders.addresses = {name: broker.address for name, broker in found.brokers.items()}
-        if len(found.brokers) == 1:
+        self._brokers = metadata.brokers
+        self.leaders.addresses = {name: broker.address for name, broker in metadata.brokers.items()}
+        if len(metadata.brokers) == 1:
             # The cluster's only server has just responded at the current address, so ignore the address that
             # it advertises.
             return
@@ -319,8 +319,8 @@ class RpcRouter:
     def _leader_if_open(self, stream: str, partition: int | bytes) -> GrpcClientConnection | None:
         """Return the connection of `leader` if it is known, direct and already open, and otherwise None."""
         info = self.streams.peek(stream)
-        found = info and info.partitions.get(_number_of(partition, info))
-        broker = found and self._brokers.get(found.leader)
+        partition_info = info and info.partitions.get(_number_of(partition, info))
+        broker = partition_info and self._brokers.get(partition_info.leader)
         return self._pool.get_if_open(self._address_of(broker)) if broker else None
 
     def _can_relay(self, address: str) -> bool:

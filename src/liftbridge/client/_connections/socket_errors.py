@@ -61,18 +61,18 @@ def other_protocol(received: bytes) -> str:
 
 def words(error: BaseException) -> str:
     """Describe a socket error, preferring the operating system's message from the chain of causes."""
-    found = type(error).__name__
+    text = type(error).__name__
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, ssl.SSLError):
             return f"TLS failed: {_OPENSSL_REASONS.get(cause.reason or '', str(cause))}"
         if isinstance(cause, OSError) and cause.errno:
             # asyncio and Trio add their own prefix to the system's message.
-            found = os.strerror(cause.errno) if cause.errno > 0 else str(cause.strerror)
-            if found.startswith("Unknown error"):  # the case for all socket errors on Windows
-                found = errno.errorcode.get(cause.errno, str(cause))
+            text = os.strerror(cause.errno) if cause.errno > 0 else str(cause.strerror)
+            if text.startswith("Unknown error"):  # the case for all socket errors on Windows
+                text = errno.errorcode.get(cause.errno, str(cause))
         elif str(cause):
-            found = str(cause)
+            text = str(cause)
         first = leaves(cause)[0]
         cause = cause.__cause__ if first is cause else first
-    return found
+    return text

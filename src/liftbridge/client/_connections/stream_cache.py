@@ -84,11 +84,11 @@ class StreamMetadataCache:
                 entry.checked_at = self._tasks.now()
         return entry.info
 
-    def store(self, asked: Sequence[str], found: Mapping[str, StreamInfo], generation: int) -> None:
+    def store(self, asked: Sequence[str], streams: Mapping[str, StreamInfo], generation: int) -> None:
         """Record the response to a request for the streams `asked`, or for all streams if that is empty."""
-        for name in asked or {*self._entries, *found}:
+        for name in asked or {*self._entries, *streams}:
             entry = self._entry(name)
-            info = found.get(name)
+            info = streams.get(name)
             if entry.dropped_in > generation:
                 continue
             old = entry.info

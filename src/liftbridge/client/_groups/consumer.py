@@ -206,10 +206,10 @@ class Consumer:
         self._in_batches = True
 
     async def _take(self, most: int | None, max_wait: float) -> list[Message]:
-        while isinstance(found := await self._next(most, max_wait), Notice):
-            result = found.callback(*found.owned.key)
-            self._inbox.complete(found, await result if inspect.isawaitable(result) else result)
-        return found
+        while isinstance(taken := await self._next(most, max_wait), Notice):
+            result = taken.callback(*taken.owned.key)
+            self._inbox.complete(taken, await result if inspect.isawaitable(result) else result)
+        return taken
 
     async def _next(self, most: int | None, max_wait: float) -> list[Message] | Notice:
         """Return a callback that is due, or messages. The list is empty if no more will come."""

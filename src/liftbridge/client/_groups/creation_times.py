@@ -23,7 +23,7 @@ class _SharedMetadataRequest:
 
     def __init__(self) -> None:
         self.names: set[str] = set()
-        self.found: Mapping[str, StreamInfo] | None = None
+        self.streams: Mapping[str, StreamInfo] | None = None
         self.error: LiftbridgeError | None = None
 
 
@@ -41,16 +41,16 @@ class StreamCreationTimeLookup:
         request.names.add(stream)
         async with self._lock:
             # The first task to get the lock sends the shared request. If it is cancelled, the next one does.
-            if request.found is None and request.error is None:
+            if request.streams is None and request.error is None:
                 if self._next is request:
                     self._next = _SharedMetadataRequest()
                 try:
-                    request.found = (await self._router.metadata(sorted(request.names))).streams
+                    request.streams = (await self._router.metadata(sorted(request.names))).streams
                 except LiftbridgeError as error:
                     request.error = error
         if request.error is not None:
             raise request.error
-        info = (request.found or {}).get(stream)
+        info = (request.streams or {}).get(stream)
         if info is None:
             raise NotFoundError.of(Reason.STREAM_NOT_FOUND, f"there is no stream {stream!r}")
         return info.creation_timestamp

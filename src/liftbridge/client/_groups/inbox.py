@@ -109,9 +109,10 @@ class Inbox:
 
     async def deliver(self, owned: OwnedPartition, responses: list[Response], end: int) -> None:
         """Take messages, and wait until there is room for more. A filter has skipped the rest up to `end`."""
-        count = sum(1 if isinstance(each, bytes) else each.count for each in responses)
+        count = sum(1 if isinstance(response, bytes) else response.count for response in responses)
         size = (
-            sum(len(each if isinstance(each, bytes) else each.data) for each in responses) + _OVERHEAD_BYTES
+            sum(len(response if isinstance(response, bytes) else response.data) for response in responses)
+            + _OVERHEAD_BYTES
         )
         self._deliveries.append(_Delivery(owned, owned.position, responses, end, size, count))
         self.count += count
@@ -254,9 +255,9 @@ class Inbox:
         self._requests_and_commits += 1
         if self._has_revoked:
             self._has_revoked = False
-            self._deliveries = deque(each for each in self._deliveries if not each.owned.revoked)
-            self.count = sum(each.left for each in self._deliveries)
-            self._size = sum(each.size for each in self._deliveries)
+            self._deliveries = deque(delivery for delivery in self._deliveries if not delivery.owned.revoked)
+            self.count = sum(delivery.left for delivery in self._deliveries)
+            self._size = sum(delivery.size for delivery in self._deliveries)
         self.take(0)  # passes the deliveries without messages
         self.progressed.wake()
         if self.automatic:

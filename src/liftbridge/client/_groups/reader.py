@@ -250,7 +250,11 @@ class PartitionReader:
 
     async def _are_all_readonly(self) -> bool:
         streams = [await self._settings.router.stream(name) for name in self._settings.streams]
-        return all(each.readonly and not info.mirror for info in streams for each in info.partitions.values())
+        return all(
+            partition.readonly and not info.mirror
+            for info in streams
+            for partition in info.partitions.values()
+        )
 
     # The warning about the default start position.
 

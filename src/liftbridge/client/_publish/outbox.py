@@ -53,9 +53,9 @@ class Outbox:
         """Count the messages for offline partitions, so that they leave room for the other partitions."""
         sizes = []
         if skipped:
-            queued = (chain(each.held, each.behind_gap) for each in self.queues.values())
+            queued = (chain(queue.held, queue.behind_gap) for queue in self.queues.values())
             futures = chain(self.unsent, self.in_flight.values(), *queued)
-            sizes = [each.bytes for each in futures if each.partition in skipped]
+            sizes = [future.bytes for future in futures if future.partition in skipped]
             self.settled.wake()
         self.stranded = len(sizes)
         self.stranded_bytes = sum(sizes)
@@ -94,10 +94,10 @@ class Outbox:
     def requeue_refused(self) -> None:
         """Move the messages that are scheduled for resending back to the front of the send queue."""
         if self.numbered:
-            self.restart([key for key, each in self.queues.items() if each.stopped and each.answered])
+            self.restart([key for key, queue in self.queues.items() if queue.stopped and queue.answered])
         else:
             # Skip messages whose ack has arrived in the meantime.
-            resend = [each for each in self.refused if self.in_flight.pop(each.correlation_id, None)]
+            resend = [future for future in self.refused if self.in_flight.pop(future.correlation_id, None)]
             self.refused = []
             self.unsent.extendleft(reversed(resend))
         self.work.wake()
@@ -109,7 +109,7 @@ class Outbox:
             return
         unsettled: dict[int, list[PublishFuture]] = {partition: [] for partition in partitions}
         if not all(self.queues[partition].settled for partition in partitions):
-            for future in [each for each in self.in_flight.values() if each.partition in unsettled]:
+            for future in [future for future in self.in_flight.values() if future.partition in unsettled]:
                 future.may_be_stored |= not future.refused
                 unsettled[future.partition].append(self.in_flight.pop(future.correlation_id))
         for partition, futures in unsettled.items():

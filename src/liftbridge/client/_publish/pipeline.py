@@ -191,7 +191,7 @@ class PublishPipeline:
                 if not outbox.last_refusal or self._main.has_ack:
                     self._resend_backoff.reset()
             recent = anyio.current_time() + self._settings.retry_timeout - _MAX_RESEND_DELAY
-            if any(each.stopped and each.retry_until > recent for each in outbox.queues.values()):
+            if any(queue.stopped and queue.retry_until > recent for queue in outbox.queues.values()):
                 self._resend_backoff.reset()  # that partition has just had an ack, so it has only met a gap
             pause = self._resend_backoff.next_delay()
             await anyio.sleep(pause)
@@ -270,7 +270,7 @@ class PublishPipeline:
             self._outbox.requeue_in_flight()
         elif not self._settings.at_least_once:
             refused = set(self._outbox.refused)  # rejected messages are known not to be stored
-            for future in [each for each in self._outbox.in_flight.values() if each not in refused]:
+            for future in [future for future in self._outbox.in_flight.values() if future not in refused]:
                 self._outbox.settle(future, None, lost_ack(error))
         self._outbox.settled.wake()
         progress = self._main.has_response

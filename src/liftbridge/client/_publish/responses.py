@@ -83,9 +83,7 @@ class ResponseHandler:
                 handle(call, raw)
             call.forget_settled()
             if self._outbox.moving:
-                self._outbox.restart(
-                    [each for each in self._outbox.moving if self._outbox.queues[each].settled]
-                )
+                self._outbox.restart([key for key in self._outbox.moving if self._outbox.queues[key].settled])
             self._outbox.settled.wake()
             self._main.has_response = True
             if not call.to_leader:
@@ -128,7 +126,7 @@ class ResponseHandler:
             self._main.has_ack = True
             self._outbox.acknowledge(enumerate(batch), ack_of(ack, batch[0].partition))
         elif self._acknowledge_batch(batch, response) < len(batch):
-            errors = {index: each.error for each in response.refusals for index in each.indexes}
+            errors = {index: refusal.error for refusal in response.refusals for index in refusal.indexes}
             if response.HasField("error"):
                 errors = dict.fromkeys(range(len(batch)), response.error)
             for index, future in enumerate(batch):
@@ -225,7 +223,7 @@ class ResponseHandler:
             return
         if self._settings.policy is AckPolicy.NONE:
             return  # without acks, a rejection may still arrive until the server ends the call
-        unanswered = [each for each in self._outbox.in_flight.values() if not each.refused]
+        unanswered = [future for future in self._outbox.in_flight.values() if not future.refused]
         if not set(unanswered) - set(self._outbox.refused):
             self._router.invalidate_token(call.rpc.token)
             raise RpcError.of(Reason.UNAVAILABLE, "the token is not valid any more")

@@ -83,9 +83,9 @@ class CreditAllocator:
         if busy and job_count > target // _RESERVE_TOLERANCE:
             self._grant(busy[:job_count], job_count, now)
         if starving:
-            for each in usable:
-                if not each.offer:
-                    each.ask(1, now)
+            for partition in usable:
+                if not partition.offer:
+                    partition.ask(1, now)
 
     def _prefetch_target(self, waiting: int, now: float) -> int:
         """Return the number of jobs that the worker should prefetch."""
@@ -101,15 +101,15 @@ class CreditAllocator:
 
         Only jobs that have waited for `_STALL_SECONDS` are released, because one slow job may be an outlier.
         """
-        for each in partitions:
-            has_waited = now > each.active_at + _STALL_SECONDS and not each.expects_jobs
-            count = min(surplus, len(each.reserve)) if has_waited else 0
-            if count or (each.reserve and each.offer):
-                each.give_back(count)
+        for partition in partitions:
+            has_waited = now > partition.active_at + _STALL_SECONDS and not partition.expects_jobs
+            count = min(surplus, len(partition.reserve)) if has_waited else 0
+            if count or (partition.reserve and partition.offer):
+                partition.give_back(count)
                 surplus -= count
 
     def _grant(self, chosen: list[PartitionJobTracker], job_count: int, now: float) -> None:
         each_gets, rest = divmod(job_count, len(chosen))
-        for index, each in enumerate(chosen):
-            each.ask(each_gets + (index < rest), now)
+        for index, partition in enumerate(chosen):
+            partition.ask(each_gets + (index < rest), now)
         self.partitions.rotate(-1 - self.partitions.index(chosen[-1]))

@@ -41,18 +41,18 @@ async def check_existing_stream(
         raise StreamExistsError.of(Reason.ALREADY_EXISTS, text)
     if (settings.get("keyed") or settings.get("key_from_subject")) and not info.keyed:
         raise StreamExistsError.of(Reason.ALREADY_EXISTS, f"stream {info.name!r} exists and is not keyed")
-    found = list(_differences(info, partitions, replication_factor))
+    differences = list(_differences(info, partitions, replication_factor))
     if len(info.subjects) > len(subjects):
-        found.append(f"it records {recorded}")
+        differences.append(f"it records {recorded}")
     asked = {name: value for name, value in settings.items() if value is not None}
     if asked:
-        found += await _other_settings(info.name, cluster, asked, timeout)
-    if found:
+        differences += await _other_settings(info.name, cluster, asked, timeout)
+    if differences:
         logger.warning(
             "stream %r exists and stays as it is, although other settings were asked for: %s. "
             "`liftbridge stream edit` and `liftbridge cluster` change it",
             info.name,
-            ", ".join(found),
+            ", ".join(differences),
         )
 
 

@@ -67,11 +67,13 @@ def append_request(
         raise ValueError(
             f"after must be an offset, None for a key without messages, or ANY_OFFSET, not {after!r}"
         )
-    for count, each in enumerate(values):
+    for count, event in enumerate(values):
         if count == MAX_EVENTS:
             raise ValueError(f"an append has at most {MAX_EVENTS:,} values: split it")
         value, own = (
-            (each.value, {**(headers or {}), **each.headers}) if isinstance(each, Event) else (each, headers)
+            (event.value, {**(headers or {}), **event.headers})
+            if isinstance(event, Event)
+            else (event, headers)
         )
         if not isinstance(
             value, bytes
@@ -118,29 +120,29 @@ class KeyReader:
         elif start is not None:
             request.startOffset = start
         # Any page may come from version 0.5, which knows only `before` and sends the newest first.
-        found = KeyHistory()
+        events = KeyHistory()
         from_end = deque[Message](maxlen=limit)
         is_first = True
-        while limit is None or len(found) < limit:
-            request.limit = 0 if limit is None else min(limit - len(found), _MAX_LIMIT)
+        while limit is None or len(events) < limit:
+            request.limit = 0 if limit is None else min(limit - len(events), _MAX_LIMIT)
             page = await self._fetch(request)
             messages = [message_from(each) for each in page.messages if each.offset >= request.startOffset]
             if page.HasField("truncated") and (is_first or page.truncated.value):
-                found.truncated = page.truncated.value
+                events.truncated = page.truncated.value
             if page.HasField("next"):
-                found.extend(messages)
+                events.extend(messages)
                 request.startOffset = page.next.value
                 is_first = False
                 if not page.next.value:
                     break
             else:
-                (found.extend if reverse else from_end.extendleft)(messages)
+                (events.extend if reverse else from_end.extendleft)(messages)
                 request.before = page.before
                 if page.before <= request.startOffset:
                     break
-        found.extend(from_end)
-        del found[limit or len(found) :]
-        return found
+        events.extend(from_end)
+        del events[limit or len(events) :]
+        return events
 
     async def _fetch(self, request: api_pb2.FetchKeyRequest) -> api_pb2.FetchKeyResponse:
         router = self.router

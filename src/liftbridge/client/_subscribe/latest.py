@@ -82,9 +82,12 @@ class LatestMessageSearch:
                     return
                 best = self._best
                 if progress.messages:
-                    found = progress.messages[0]
-                    if best is None or (found.timestamp, found.partition) > (best.timestamp, best.partition):
-                        self._best = found
+                    message = progress.messages[0]
+                    if best is None or (message.timestamp, message.partition) > (
+                        best.timestamp,
+                        best.partition,
+                    ):
+                        self._best = message
                     return
                 if best is not None and 0 < progress.timestamp < best.timestamp:
                     return

@@ -54,9 +54,9 @@ class PartitionWatcher:
         if not names:
             return
         try:
-            found = (await self._router.metadata(names)).streams
+            streams = (await self._router.metadata(names)).streams
         except (RpcError, ClientClosedError):
             return  # the next poll retries, and the stream's readers report lasting failures
         for watcher, name in list(self._watchers.items()):
-            if name in found:
-                watcher(found[name])
+            if name in streams:
+                watcher(streams[name])

@@ -409,7 +409,8 @@ class Subscription:
         stream = self._spec.stream
         partition = self._spec.partition
         return [
-            ReceivedBatch(each, stream, partition) if each[:1] == RECORDS_TAG else each for each in received
+            ReceivedBatch(response, stream, partition) if response[:1] == RECORDS_TAG else response
+            for response in received
         ]
 
     def _announce_caught_up(self) -> None:
@@ -444,7 +445,7 @@ class Subscription:
                 self._advance_last(run[0], last.offset)
                 if not self._confirmed:
                     messages = encoded(run)
-                    run = [each for each in messages if only.passes(message_of(each))]
+                    run = [message for message in messages if only.passes(message_of(message))]
                     skipped += len(messages) - len(run)
                 kept += run
         offset, timestamp = (-1, 0) if last is None else (last.offset, last.timestamp)
@@ -502,9 +503,9 @@ class Subscription:
         if self._check_truncation:
             self._check_truncation = False
             spec = self._spec
-            found = record_at(first, 0).offset
-            if self._last is not None and not spec.reverse and found <= self._last:
-                raise self._fail(LogTruncatedError(spec.stream, spec.partition, self._last + 1, found))
+            offset = record_at(first, 0).offset
+            if self._last is not None and not spec.reverse and offset <= self._last:
+                raise self._fail(LogTruncatedError(spec.stream, spec.partition, self._last + 1, offset))
         self._last = max(last_offset, self._gap_end - 1)
         self._retries = None
 

@@ -261,12 +261,12 @@ class Subscription(_SyncWrapper[subscription.Subscription]):
         received = receiving(self._spans)
         if not self._arrived and self._progress is None:
             self._loop.run(self._fetch_progress)
-        found = self._progress
+        reported = self._progress
         self._progress = None
         messages = received(self._take())
-        if found is None and messages:
+        if reported is None and messages:
             return Progress(messages[-1].partition, messages, messages[-1].offset, messages[-1].timestamp)
-        return None if found is None else replace(found, messages=messages)
+        return None if reported is None else replace(reported, messages=messages)
 
     encoded_batch = _blocking(subscription.Subscription.encoded_batch)
 
@@ -360,10 +360,10 @@ class Consumer(_SyncWrapper[groups.Consumer]):
         return messages
 
     async def _fetch(self, most: int | None, max_wait: float) -> Notice | None:
-        found = await self._original._next(most, max_wait)
-        if isinstance(found, Notice):
-            return found
-        self._fetched = found
+        taken = await self._original._next(most, max_wait)
+        if isinstance(taken, Notice):
+            return taken
+        self._fetched = taken
         return None
 
     @property

@@ -91,12 +91,12 @@ def _with_unique_names(
     taken = {"", *reserved}
     own = {each.field.lower() for each in fields}
     named = []
-    for each in fields:
-        name = each.field
-        while name.lower() in taken or (name != each.field and name.lower() in own):
+    for column in fields:
+        name = column.field
+        while name.lower() in taken or (name != column.field and name.lower() in own):
             name = f"value_{name}"
         taken.add(name.lower())
-        named.append(each._replace(name=name))
+        named.append(column._replace(name=name))
     return tuple(named)
 
 

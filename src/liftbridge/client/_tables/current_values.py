@@ -63,9 +63,9 @@ class CurrentValuesSource:
         """Return whether an empty value deletes its key. A reader may not be allowed to see the settings."""
         reader = KeyReader(self._router, self._options, self._query.stream, self._resume)
         for key in emptied:
-            found = await reader.newest(key)
-            if found is None or not found.value:  # otherwise the key has changed again
-                return found is None
+            newest = await reader.newest(key)
+            if newest is None or not newest.value:  # otherwise the key has changed again
+                return newest is None
         return True
 
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk, None, None]:

@@ -224,14 +224,14 @@ class _ServerTableSource:
             last = self.ranges[number][-1]
             span = PartitionScanCursor(counted, last, EARLIEST, query.until, self.options.max_message_bytes)
 
-            async def deliver(found: bytearray | range) -> None:
+            async def deliver(piece: bytearray | range) -> None:
                 nonlocal counted, done
                 done = done + span.next_offset - counted
                 counted = span.next_offset
-                if isinstance(found, range):
-                    await sending.send(Gap(query.stream, number, found.start, found.stop))
+                if isinstance(piece, range):
+                    await sending.send(Gap(query.stream, number, piece.start, piece.stop))
                 else:
-                    await sending.send(MessageChunk(number, found, done / total))
+                    await sending.send(MessageChunk(number, piece, done / total))
 
             await _PartitionReader(
                 self, router, number, span, deliver, () if enough is None else enough
@@ -286,8 +286,8 @@ class _PartitionReader:
 
     @property
     def _done(self) -> bool:
-        found = self.deliver is None and self.span.first_taken >= 0
-        return found or self.span.done or self.number in self.enough
+        has_first_message = self.deliver is None and self.span.first_taken >= 0
+        return has_first_message or self.span.done or self.number in self.enough
 
     def _request(self) -> api_pb2.SubscribeRequest:
         """Build the request for the rest of the range.

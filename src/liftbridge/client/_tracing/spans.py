@@ -179,9 +179,9 @@ class SubscriberSpanTracker:
             kind=trace.SpanKind.CLIENT,
             attributes=_attributes("receive", stream, {}) | {"messaging.batch.message_count": len(messages)},
             links=[
-                trace.Link(found, _position_attributes(message))
-                for found, message in created
-                if found.is_valid
+                trace.Link(context, _position_attributes(message))
+                for context, message in created
+                if context.is_valid
             ],
             start_time=since,
         ).end()
@@ -251,10 +251,10 @@ def _begin(
 
 def _processing_in(given: context.Context) -> _ProcessingTraceSpan | None:
     """Return the `process` span of a context, or None if another span or none is current there."""
-    found = given.get(_PROCESSING)
+    processing = given.get(_PROCESSING)
     return (
-        found
-        if isinstance(found, _ProcessingTraceSpan) and found.span is trace.get_current_span(given)
+        processing
+        if isinstance(processing, _ProcessingTraceSpan) and processing.span is trace.get_current_span(given)
         else None
     )
 
@@ -278,15 +278,15 @@ def _outside_process_spans(given: context.Context) -> context.Context:
 
 
 def _attributes(operation: str, destination: str, headers: Headers) -> Attributes:
-    found: Attributes = {
+    attributes: Attributes = {
         "messaging.system": "liftbridge",
         "messaging.operation.name": operation,
         "messaging.operation.type": operation,
         "messaging.destination.name": destination,
     }
     if isinstance(given := headers.get(MESSAGE_ID_HEADER), bytes):
-        found["messaging.message.id"] = given.decode(errors="backslashreplace")
-    return found
+        attributes["messaging.message.id"] = given.decode(errors="backslashreplace")
+    return attributes
 
 
 def _member_attributes(group: str, name: str) -> Attributes:

@@ -226,18 +226,18 @@ class ReplicaPlanner:
         minus its count on `new`. To avoid scanning all streams for every move, they are tried round robin,
         and the search stops at the first one whose gain is at least that of the previous move.
         """
-        found: tuple[int, int, int] | None = None
+        best: tuple[int, int, int] | None = None
         for stream in self._on[old]:
             gain = self._count(old, stream) - self._count(new, stream)
-            if found is None or gain > found[0]:
+            if best is None or gain > best[0]:
                 index = self._movable(stream, old, new)
                 if index is not None:
-                    found = gain, stream, index
+                    best = gain, stream, index
                     if gain >= self._gains.get((old, new), gain + 1):
                         break
-        if found is None:
+        if best is None:
             return None
-        self._gains[old, new], stream, index = found
+        self._gains[old, new], stream, index = best
         self._on[old][stream] = self._on[old].pop(stream)
         return index
 

@@ -285,7 +285,7 @@ def _encode_replicas(replicas: tuple[tuple[uuid.UUID, int], ...]) -> list[intern
 def _decode_replicas(
     replicas: RepeatedCompositeFieldContainer[internal_pb2.ReplicaId],
 ) -> tuple[tuple[uuid.UUID, int], ...]:
-    return tuple((decode_stream_id(each.stream_id), each.partition) for each in replicas)
+    return tuple((decode_stream_id(replica.stream_id), replica.partition) for replica in replicas)
 
 
 def _encode_suggested(suggested: SuggestedLeaders) -> list[internal_pb2.LeaderWish]:

@@ -234,9 +234,9 @@ class ControllerDecisionMaker:
             return
         self._refresh_partitions(self._last_poll)
         for key, position in positions.items():
-            found = self._pending_work.leaderless.get(key)
-            if found is not None and broker in self._replicas_to_ask(*found):
-                report = _ReportedLogEndPosition(broker_epoch, found[1].epoch, position)
+            leaderless = self._pending_work.leaderless.get(key)
+            if leaderless is not None and broker in self._replicas_to_ask(*leaderless):
+                report = _ReportedLogEndPosition(broker_epoch, leaderless[1].epoch, position)
                 self._log_ends.setdefault(key, {})[broker] = report
                 self._poll_now = True
 
@@ -423,9 +423,9 @@ class ControllerDecisionMaker:
         """Suggest new leaders for a broker's partitions, avoiding unresponsive and stopping brokers."""
         records = self._state.brokers
         unfit = {
-            each
-            for each in records
-            if self._state.registry.alive(each) and not self._accepts_leadership(each, now)
+            broker
+            for broker in records
+            if self._state.registry.alive(broker) and not self._accepts_leadership(broker, now)
         }
         unfit.discard(broker)
         if not unfit:
@@ -435,7 +435,7 @@ class ControllerDecisionMaker:
         suggested: list[tuple[uuid.UUID, int, str]] = []
         for stream, partition in self._partitions():
             if partition.leader == broker and unfit.intersection(partition.isr):
-                fit = [each for each in partition.isr if each != broker and each not in unfit]
+                fit = [replica for replica in partition.isr if replica != broker and replica not in unfit]
                 best = ranker.best(partition, fit)
                 if best:
                     leader_counts[best] += 1
@@ -542,7 +542,7 @@ class ControllerDecisionMaker:
         for key, (stream, partition) in self._pending_work.leaderless.items():
             if key in self._leader_proposals:
                 continue
-            eligible = [each for each in partition.elr if self._may_lead(each, now)]
+            eligible = [broker for broker in partition.elr if self._may_lead(broker, now)]
             if (leader := self.stalls.successor(key)) in eligible:
                 mode = ElectionMode.CLEAN
             elif eligible:
@@ -573,7 +573,7 @@ class ControllerDecisionMaker:
         }
         if self._compares_logs(partition) and not has_enough_reports(partition, positions):
             first_seen = [
-                self._sessions[each].first_seen for each in partition.replicas if each in self._sessions
+                self._sessions[broker].first_seen for broker in partition.replicas if broker in self._sessions
             ]
             # A replica that has just restarted may have the longest log, so wait for it to report its log
             # end. The wait is capped, so that repeated restarts cannot delay the election forever.
@@ -603,8 +603,10 @@ class ControllerDecisionMaker:
         """
         asked = self._recovery_candidates(stream, partition)
         reported = self._current_log_ends(key, partition)
-        fit = {each: reported[each] for each in asked if each in reported and self._may_lead(each, now)}
-        intact = {each: position for each, position in fit.items() if not position.lost}
+        fit = {
+            broker: reported[broker] for broker in asked if broker in reported and self._may_lead(broker, now)
+        }
+        intact = {broker: position for broker, position in fit.items() if not position.lost}
         unclean = stream.guarantees.unclean_election
         if key in self._forced_at:
             # A forced election waits only a limited time for the replicas to report their log ends.
@@ -646,12 +648,12 @@ class ControllerDecisionMaker:
             leader = brokers[partition.leader]
             allows_marked = leader.state is BrokerState.DRAINING or not leader.marked
             fit = [
-                each
-                for each in partition.isr
-                if each != leader.id
-                and each not in partition.removing
-                and self._accepts_leadership(each, now)
-                and (allows_marked or brokers[each].serves)
+                broker
+                for broker in partition.isr
+                if broker != leader.id
+                and broker not in partition.removing
+                and self._accepts_leadership(broker, now)
+                and (allows_marked or brokers[broker].serves)
             ]
             best = ranker.best(partition, fit)
             if best:
@@ -693,9 +695,9 @@ class ControllerDecisionMaker:
         if is_recoverable(partition, brokers):
             return partition.last_known
         allowed = stream.guarantees.unclean_election or (stream.stream_id, partition.id) in self._forced_at
-        if not allowed or any(brokers.alive(each) for each in partition.elr):
+        if not allowed or any(brokers.alive(broker) for broker in partition.elr):
             return ()
-        return tuple(each for each in partition.replicas if brokers.alive(each))
+        return tuple(broker for broker in partition.replicas if brokers.alive(broker))
 
     def _current_log_ends(self, key: PartitionKey, partition: PartitionRecord) -> dict[str, LogEndPosition]:
         """Return the log ends that were reported in the current partition epoch and broker epochs."""
@@ -714,11 +716,11 @@ class ControllerDecisionMaker:
         """Replace group coordinators that are dead or impaired, or that are being drained or removed."""
         brokers = self._state.brokers
         staying = [broker for broker in brokers if self._accepts_leadership(broker, now)]
-        serving = [each for each in staying if brokers[each].serves and not brokers[each].impairment]
+        serving = [broker for broker in staying if brokers[broker].serves and not brokers[broker].impairment]
         gone = {
-            each.id
-            for each in brokers.values()
-            if not each.alive or (serving and (each.marked or each.impairment))
+            broker.id
+            for broker in brokers.values()
+            if not broker.alive or (serving and (broker.marked or broker.impairment))
         }
         orphans = [group for group in self._state.groups.values() if group.coordinator in gone]
         self._group_proposals = {
@@ -779,8 +781,8 @@ def _longest_log(positions: Mapping[str, LogEndPosition]) -> str:
     """Return the replica with the longest log, or "". Ties go to the one that has synced most."""
     if not positions:
         return ""
-    by_synced = sorted(positions, key=lambda each: (-positions[each].synced_offset, each))
+    by_synced = sorted(positions, key=lambda broker: (-positions[broker].synced_offset, broker))
     return most_complete_replica(
-        {each: (position.last_epoch, position.next_offset) for each, position in positions.items()},
+        {broker: (position.last_epoch, position.next_offset) for broker, position in positions.items()},
         tuple(by_synced),
     )

@@ -246,4 +246,4 @@ def is_recoverable(partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
 
 
 def _others(brokers: Iterable[str], *excluded: str) -> tuple[str, ...]:
-    return tuple(each for each in brokers if each not in excluded)
+    return tuple(broker for broker in brokers if broker not in excluded)

@@ -110,7 +110,9 @@ class ConsumerGroupRecord:
     @cached_property
     def unreleased(self) -> Mapping[tuple[str, int], str]:
         """The consumer id of the owner of each revoked partition."""
-        return {each[:2]: name for name, member in self.members.items() for each in member.revoked}
+        return {
+            revocation[:2]: name for name, member in self.members.items() for revocation in member.revoked
+        }
 
     def owns(self, consumer_id: str, stream: str, partition: int) -> bool:
         if (owner := self.unreleased.get((stream, partition))) is not None:
@@ -120,7 +122,7 @@ class ConsumerGroupRecord:
 
     def granted(self, member: GroupMemberRecord) -> list[tuple[str, int]]:
         """Return the partitions of a member's share that their earlier owners have released."""
-        return [each for each in _partitions_of(member.share) if each not in self.unreleased]
+        return [partition for partition in _partitions_of(member.share) if partition not in self.unreleased]
 
 
 def check_ids(**ids: str) -> None:
@@ -422,7 +424,7 @@ def _changed_members(
             del members[name]
         else:
             released = set(change.partitions)
-            revoked = tuple(each for each in members[name].revoked if each not in released)
+            revoked = tuple(revocation for revocation in members[name].revoked if revocation not in released)
             members[name] = replace(members[name], revoked=revoked)
     return members
 
@@ -436,7 +438,11 @@ def _with_share(group: ConsumerGroupRecord, member: GroupMemberRecord, share: Sh
     if not member.is_cooperative:
         return replace(member, share=share)
     kept = set(_partitions_of(share))
-    lost = (Revocation(*each, group.epoch) for each in sorted(group.granted(member)) if each not in kept)
+    lost = (
+        Revocation(*partition, group.epoch)
+        for partition in sorted(group.granted(member))
+        if partition not in kept
+    )
     return replace(member, share=share, revoked=(*member.revoked, *lost))
 
 
@@ -474,7 +480,7 @@ def _encode(group: ConsumerGroupRecord) -> internal_pb2.GroupState:
                 instance=member.instance,
                 handover_timeout_ms=member.handover_timeout_ms,
                 work_timeout_ms=member.work_timeout_ms,
-                revoked=[each._asdict() for each in member.revoked],
+                revoked=[revocation._asdict() for revocation in member.revoked],
                 subscriptions=[
                     internal_pb2.GroupSubscription(stream=places[stream], partitions=share)
                     for stream, share in member.share.items()

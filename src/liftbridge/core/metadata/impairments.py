@@ -42,12 +42,12 @@ def is_needed(
         return True
     required = partition.required_isr(guarantees)
     if impairment.is_slowness:
-        awaited = (each for each in partition.adding if each not in partition.isr)
+        awaited = (replica for replica in partition.adding if replica not in partition.isr)
         if broker in partition.adding and all(map(brokers.impairment, awaited)):
             return True
         required = max(required, (len(partition.replicas) - len(partition.adding)) // 2 + 1)
     others = _active_others(broker, partition, brokers)
-    return sum(brokers.impairment(each) < impairment for each in others) < required
+    return sum(brokers.impairment(other) < impairment for other in others) < required
 
 
 def step_aside(
@@ -76,7 +76,9 @@ def without_impaired_followers(
     """Return a new partition whose first acks do not wait until a broker learns of it and steps aside."""
     for broker in filter(brokers.impairment, partition.isr):
         if broker != partition.leader and not is_needed(broker, partition, guarantees, brokers):
-            partition = partition._replace(isr=tuple(each for each in partition.isr if each != broker))
+            partition = partition._replace(
+                isr=tuple(replica for replica in partition.isr if replica != broker)
+            )
     return partition
 
 
@@ -103,14 +105,14 @@ def _successors(
 ) -> list[str]:
     rank = _impairment_in(broker, partition, guarantees, brokers).leader_rank
     others = _active_others(broker, partition, brokers)
-    return [each for each in others if brokers.impairment(each).leader_rank < rank]
+    return [other for other in others if brokers.impairment(other).leader_rank < rank]
 
 
 def _active_others(broker: str, partition: PartitionRecord, brokers: BrokerRegistry) -> list[str]:
     """Return the other in-sync replicas, without those that are stopping or have not finished starting."""
     records = brokers.by_id
     return [
-        each
-        for each in partition.isr
-        if each != broker and each in records and records[each].state is BrokerState.ACTIVE
+        replica
+        for replica in partition.isr
+        if replica != broker and replica in records and records[replica].state is BrokerState.ACTIVE
     ]

@@ -268,8 +268,8 @@ class MirrorRecord:
     followed: MirrorSyncState | None = None
 
     def check_of(self, partition_id: int) -> MirrorDivergenceResult:
-        found = (each for each in self.checks if each.partition == partition_id)
-        return next(found, MirrorDivergenceResult(partition_id))
+        matching = (check for check in self.checks if check.partition == partition_id)
+        return next(matching, MirrorDivergenceResult(partition_id))
 
 
 class SkippedMessage(NamedTuple):
@@ -358,7 +358,7 @@ class StreamRecord:
     def partition_subjects(self, partition_id: int) -> tuple[str, ...]:
         """Return all subjects that a partition records, with `partition_subject` first."""
         if partition_id and not self.shares_subjects:
-            return tuple(f"{each}.{partition_id}" for each in self.subjects)
+            return tuple(f"{subject}.{partition_id}" for subject in self.subjects)
         return (*self.subjects, *self.zero_subjects)
 
     @property
@@ -370,13 +370,15 @@ class StreamRecord:
         if not self.settings.nats_zero_suffix or len(self.partitions) == 1 or self.shares_subjects:
             return ()
         subjects = self.subjects
-        return tuple(f"{each}.0" for each in subjects if f"{each}.0" not in subjects)
+        return tuple(f"{subject}.0" for subject in subjects if f"{subject}.0" not in subjects)
 
 
 def is_unfinished(stream: StreamRecord) -> bool:
     """Whether the stream was created by a backup restore that has not finished yet."""
     since_creation = FirstAndLatestChangeTimes(stream.creation_ns, stream.creation_ns)
-    return all(each.readonly and each.readonly_times == since_creation for each in stream.partitions)
+    return all(
+        partition.readonly and partition.readonly_times == since_creation for partition in stream.partitions
+    )
 
 
 def subjects_of_request(request: api_pb2.CreateStreamRequest) -> tuple[str, ...]:
@@ -391,15 +393,15 @@ def settings_of_request(request: api_pb2.CreateStreamRequest) -> StreamSettings:
     A setting is present if its protobuf wrapper message is, even with the value 0 or false. Strings have no
     wrapper, so an empty one means that the setting is absent.
     """
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for name, setting in FIELDS.items():
         value = getattr(request, setting.request_field)
         if isinstance(value, str):
             if value:
-                found[name] = value
+                values[name] = value
         elif request.HasField(setting.request_field):
-            found[name] = 0 if value.value == -1 and setting.unlimited else value.value
-    return StreamSettings(**found)
+            values[name] = 0 if value.value == -1 and setting.unlimited else value.value
+    return StreamSettings(**values)
 
 
 def request_of_settings(settings: StreamSettings) -> api_pb2.CreateStreamRequest:
@@ -431,7 +433,7 @@ def encode_mirror(mirror: MirrorRecord | None) -> internal_pb2.Mirror | None:
         stream=mirror.stream,
         creation_ns=mirror.creation_ns,
         stopped=mirror.stopped,
-        checks=[internal_pb2.SourceCheck(**each._asdict()) for each in mirror.checks],
+        checks=[internal_pb2.SourceCheck(**check._asdict()) for check in mirror.checks],
         followed=None if mirror.followed is None else encode_followed(mirror.followed),
     )
 
@@ -472,5 +474,5 @@ def encode_guarantees(guarantees: DurabilitySettings) -> internal_pb2.Guarantees
 
 
 def decode_guarantees(message: internal_pb2.Guarantees) -> DurabilitySettings:
-    found = DurabilitySettings(message.min_isr or 1, message.unclean_election, message.synced)
-    return DEFAULT_GUARANTEES if found == DEFAULT_GUARANTEES else found
+    guarantees = DurabilitySettings(message.min_isr or 1, message.unclean_election, message.synced)
+    return DEFAULT_GUARANTEES if guarantees == DEFAULT_GUARANTEES else guarantees

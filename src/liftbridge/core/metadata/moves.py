@@ -70,11 +70,11 @@ def placed_by_hand(
     stream, partition or broker, INVALID_ARGUMENT for an impossible replica list, and FAILED_PRECONDITION if a
     broker accepts no replicas, or the move would be undone or could not complete.
     """
-    found: dict[tuple[str, int], tuple[PlannedReplicaMove, ReplicaReassignment]] = {}
+    by_partition: dict[tuple[str, int], tuple[PlannedReplicaMove, ReplicaReassignment]] = {}
     for move in moves:
         stream = state.stream(move.stream)
         partition = state.partition(move.stream, move.partition)
-        if (stream.name, partition.id) in found:
+        if (stream.name, partition.id) in by_partition:
             raise invalid(f"partition {partition.id} of stream {stream.name!r} is named twice")
         _check(state, stream, partition, move.replicas)
         if move.replicas != partition.target:
@@ -87,8 +87,8 @@ def placed_by_hand(
                 "undo this move; choose servers that are further apart"
             )
         _check_can_end(state, stream, partition, move.replicas)
-        found[stream.name, partition.id] = _move_and_reassignment(stream, partition, move.replicas)
-    return [each for each in found.values() if each[0].replicas != each[0].before]
+        by_partition[stream.name, partition.id] = _move_and_reassignment(stream, partition, move.replicas)
+    return [each for each in by_partition.values() if each[0].replicas != each[0].before]
 
 
 def resized(
@@ -106,7 +106,7 @@ def resized(
     _check_internal(state, stream, factor, own)
     layout = ReplicaPlanner(state.streams.values(), state.brokers.values())
     topology = Topology(state.brokers.values())
-    found = []
+    planned = []
     for partition in stream.partitions:
         where = stream.stream_id, partition.id
         replicas = layout.resized(where, factor, _dispensable(state, partition, topology))
@@ -117,8 +117,8 @@ def resized(
                 f"{_more_brokers(state)}"
             )
         _check_can_end(state, stream, partition, replicas)
-        found.append(_move_and_reassignment(stream, partition, replicas))
-    return [each for each in found if each[0].replicas != each[0].before]
+        planned.append(_move_and_reassignment(stream, partition, replicas))
+    return [each for each in planned if each[0].replicas != each[0].before]
 
 
 def abandoned(

@@ -61,9 +61,9 @@ class GapRecord(NamedTuple):
         if later.reported and self.reported:
             reported = self.reported.followed_by(later.reported)
         unreported = None
-        for each in (self.unreported, later.unreported):
-            if each is not None and not (reported and reported.contains(each)):
-                unreported = each.extended(unreported)
+        for gap in (self.unreported, later.unreported):
+            if gap is not None and not (reported and reported.contains(gap)):
+                unreported = gap.extended(unreported)
         return GapRecord(reported, unreported, max(self.skips, later.skips))
 
 

@@ -317,7 +317,7 @@ class ReleasePartitionsOperation:
         body = internal_pb2.ReleasePartitions(
             group_id=self.group_id,
             consumer_id=self.consumer_id,
-            partitions=[each._asdict() for each in self.partitions],
+            partitions=[partition._asdict() for partition in self.partitions],
         )
         return envelope(internal_pb2.RELEASE_PARTITIONS, body)
 
@@ -445,11 +445,17 @@ def _decode_create_stream(body: bytes) -> CreateStreamOperation:
 
 
 def _encode_placements(placements: Iterable[ReplicaPlacement]) -> list[internal_pb2.Placement]:
-    return [internal_pb2.Placement(replicas=each.replicas, leader=each.leader) for each in placements]
+    return [
+        internal_pb2.Placement(replicas=placement.replicas, leader=placement.leader)
+        for placement in placements
+    ]
 
 
 def _decode_placements(placements: Iterable[internal_pb2.Placement]) -> tuple[ReplicaPlacement, ...]:
-    return tuple(ReplicaPlacement(replicas=tuple(each.replicas), leader=each.leader) for each in placements)
+    return tuple(
+        ReplicaPlacement(replicas=tuple(placement.replicas), leader=placement.leader)
+        for placement in placements
+    )
 
 
 def _decode_add_partitions(body: bytes) -> AddPartitionsOperation:

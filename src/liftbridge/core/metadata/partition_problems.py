@@ -29,18 +29,18 @@ def problems_of(
 
     `replicates_paused`: whether paused partitions are replicated (`features.py`).
     """
-    found = set()
+    problems = set()
     if partition.moving:
-        found.add(PartitionProblem.MOVING)
+        problems.add(PartitionProblem.MOVING)
     if not partition.leader:
-        found.add(PartitionProblem.OFFLINE)
+        problems.add(PartitionProblem.OFFLINE)
     elif replicates_paused or not partition.paused:
         if len(partition.isr) < partition.required_isr(stream.guarantees):
-            found.add(PartitionProblem.UNDER_MIN_ISR)
+            problems.add(PartitionProblem.UNDER_MIN_ISR)
         staying = set(partition.replicas).difference(partition.adding, partition.removing)
         if not staying <= set(partition.isr):
-            found.add(PartitionProblem.UNDER_REPLICATED)
-    return frozenset(found)
+            problems.add(PartitionProblem.UNDER_REPLICATED)
+    return frozenset(problems)
 
 
 def with_problems(
@@ -48,9 +48,9 @@ def with_problems(
 ) -> Iterator[tuple[frozenset[PartitionProblem], StreamRecord, PartitionRecord]]:
     for stream in streams:
         for partition in stream.partitions:
-            found = problems_of(stream, partition, replicates_paused=replicates_paused)
-            if found:
-                yield found, stream, partition
+            problems = problems_of(stream, partition, replicates_paused=replicates_paused)
+            if problems:
+                yield problems, stream, partition
 
 
 def count_problems(
@@ -58,4 +58,4 @@ def count_problems(
 ) -> Counter[PartitionProblem]:
     """Return the number of partitions with each problem."""
     every = with_problems(streams, replicates_paused=replicates_paused)
-    return Counter(problem for found, _, _ in every for problem in found)
+    return Counter(problem for problems, _, _ in every for problem in problems)

@@ -67,8 +67,8 @@ class LeaderChangeBacklog:
 
     def _forget(self, stream_id: uuid.UUID) -> None:
         for where in self._keys_by_stream.pop(stream_id, ()):
-            for found in (self.leaderless, self.needing_transfer, self.displaced):
-                found.pop(where, None)
+            for pending in (self.leaderless, self.needing_transfer, self.displaced):
+                pending.pop(where, None)
 
     def _add(self, stream: StreamRecord) -> None:
         keys = []
@@ -84,8 +84,8 @@ class LeaderChangeBacklog:
             if kinds:
                 where = stream.stream_id, partition.id
                 keys.append(where)
-                for found in kinds:
-                    found[where] = stream, partition
+                for pending in kinds:
+                    pending[where] = stream, partition
         if keys:
             self._keys_by_stream[stream.stream_id] = keys
 

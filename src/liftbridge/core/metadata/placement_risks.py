@@ -83,7 +83,7 @@ def _exposed(
     streams: Iterable[StreamRecord], kind: str, domains: FailureDomains, least: int
 ) -> dict[str, list[tuple[str, int]]]:
     """Return, by cause, the partitions that cannot spare the `least` or more replicas in one domain."""
-    found: dict[str, list[tuple[str, int]]] = {}
+    by_cause: dict[str, list[tuple[str, int]]] = {}
     most_lost = cache(domains.most_lost)
     for stream in streams:
         for partition in stream.partitions:
@@ -91,8 +91,10 @@ def _exposed(
             spare = max(0, len(replicas) - stream.guarantees.min_isr)
             if most_lost(replicas) >= max(least, spare + 1):
                 cause = f"{kind}_shared" if domains.can_spread(len(replicas), spare) else f"few_{kind}s"
-                found.setdefault(cause if spare else "few_replicas", []).append((stream.name, partition.id))
-    return found
+                by_cause.setdefault(cause if spare else "few_replicas", []).append(
+                    (stream.name, partition.id)
+                )
+    return by_cause
 
 
 def _remedies(kind: str, members: Iterable[RegisteredBroker]) -> dict[str, str]:

@@ -76,10 +76,10 @@ def lack_of_brokers(broker: str, streams: Iterable[StreamRecord], brokers: Broke
     name, (partition, possible) = next(iter(crowded.items()))
     others = f" (also for {_format_names(list(crowded)[1:])})" if len(crowded) > 1 else ""
     remedies = ["start another server"]
-    for each in members:
-        if each.id != broker and not each.removing and not each.serves:
-            ended = f"run `liftbridge cluster drain {each.id} --end`"
-            remedies.append(ended if each.drained else f"start {each.id}")
+    for member in members:
+        if member.id != broker and not member.removing and not member.serves:
+            ended = f"run `liftbridge cluster drain {member.id} --end`"
+            remedies.append(ended if member.drained else f"start {member.id}")
     if possible and name in RESERVED_NAMES:
         remedies.append(
             "upgrade all servers, so that the stream can have fewer replicas than "
@@ -125,13 +125,14 @@ def stranded(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegist
 
 
 def _lack_of_leaders(broker: str, streams: Sequence[StreamRecord], brokers: BrokerRegistry) -> str:
-    if found := stranded(broker, streams, brokers):
-        awaited = sorted({each for _, partition in found for each in _awaited(partition, brokers)})
+    if affected := stranded(broker, streams, brokers):
+        awaited = sorted({each for _, partition in affected for each in _awaited(partition, brokers)})
         start = f"start {' or '.join(awaited)}, or " if awaited else ""
-        rest = " (`liftbridge cluster status` lists them)" if len(found) > MAX_LISTED_NAMES else ""
+        rest = " (`liftbridge cluster status` lists them)" if len(affected) > MAX_LISTED_NAMES else ""
         return (
-            f"no running server has a complete replica of {_partitions(found)}{rest}; {start}give up the "
-            f"messages that the running servers lack with `liftbridge cluster remove {broker} --accept-loss`"
+            f"no running server has a complete replica of {_partitions(affected)}{rest}; {start}give up "
+            f"the messages that the running servers lack with `liftbridge cluster remove {broker} "
+            "--accept-loss`"
         )
     for stream, partition in _held(broker, streams):
         what = f"partition {partition.id} of stream {stream.name!r} has no leader to copy from"
@@ -181,9 +182,9 @@ def _awaited(partition: PartitionRecord, brokers: BrokerRegistry) -> Sequence[st
     return [each for each in partition.elr or partition.last_known if not brokers.alive(each)]
 
 
-def _partitions(found: Iterable[_Replica]) -> str:
+def _partitions(replicas: Iterable[_Replica]) -> str:
     by_stream: dict[str, list[str]] = {}
-    for stream, partition in found:
+    for stream, partition in replicas:
         by_stream.setdefault(stream.name, []).append(str(partition.id))
     return _format_names(
         [

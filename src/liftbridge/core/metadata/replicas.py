@@ -202,9 +202,12 @@ class PartitionChangeSet:
         if isinstance(operation, WithdrawReplicasOperation):
             epochs = dict(zip(operation.replicas, operation.leader_epochs, strict=False))
             for key in dict.fromkeys(operation.replicas):
-                found = self._find(*key)
-                if found is not None and epochs.get(key, found[1].leader_epoch) == found[1].leader_epoch:
-                    yield found
+                records = self._find(*key)
+                if (
+                    records is not None
+                    and epochs.get(key, records[1].leader_epoch) == records[1].leader_epoch
+                ):
+                    yield records
             return
         for stream in self._streams.values():
             for partition in stream.partitions:
@@ -234,7 +237,7 @@ class PartitionChangeSet:
         if isinstance(operation, DrainBrokerOperation):
             if partition.leader != broker:
                 return partition
-            successor = ranker.best(partition, [each for each in partition.isr if each != broker])
+            successor = ranker.best(partition, [replica for replica in partition.isr if replica != broker])
             record = self._brokers.by_id.get(successor)
             if record is None or record.state is not BrokerState.ACTIVE:
                 return partition
@@ -257,12 +260,12 @@ class PartitionChangeSet:
         return ClusterOperationResult(tuple(self._apply_change(change) for change in operation.changes))
 
     def _apply_change(self, change: PartitionChange | GapChange) -> PartitionChangeResult:
-        found = self._find(change.stream_id, change.partition)
-        if found is None:
+        records = self._find(change.stream_id, change.partition)
+        if records is None:
             return PartitionChangeResult(
                 change.stream_id, change.partition, None, PartitionChangeRefusal.NO_PARTITION
             )
-        stream, partition = found
+        stream, partition = records
         if isinstance(change, GapChange):
             self._put(stream, changed := partition._replace(gaps=partition.gaps.merged(change.gaps)))
             return PartitionChangeResult(change.stream_id, change.partition, changed)
@@ -272,7 +275,9 @@ class PartitionChangeSet:
         if isinstance(change, IsrChange):
             members = {broker for broker, _ in change.isr}
             changed = set_isr(partition, members, stream.guarantees)._replace(epoch=self._index)
-            changed = changed._replace(elr=tuple(each for each in changed.elr if each not in change.lost))
+            changed = changed._replace(
+                elr=tuple(broker for broker in changed.elr if broker not in change.lost)
+            )
         elif isinstance(change, LeaderChange):
             changed = self._change_leader(change, stream, partition)
         else:

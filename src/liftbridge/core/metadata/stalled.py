@@ -102,7 +102,7 @@ class StalledLeaderTracker:
                 del self._reports[broker]
         leader_counts = {broker: self._state.load(broker).leaders for broker in self._state.brokers}
         ranker = LeaderCandidateRanker(self._state.registry, leader_counts)
-        found: dict[str, list[tuple[PartitionKey, int, str]]] = {}
+        by_leader: dict[str, list[tuple[PartitionKey, int, str]]] = {}
         for where in dict.fromkeys(each for report in self._reports.values() for each in report.stalled):
             partition = self._partition(where)
             if partition is None or not self._is_due(where, partition):
@@ -114,8 +114,8 @@ class StalledLeaderTracker:
                 self._proposed[where] = _Replacement(partition.leader_epoch, now, successor, epoch)
                 if len(partition.isr) < 2:
                     self._replaced.setdefault(where, set()).add(partition.leader)
-                found.setdefault(partition.leader, []).append((where, partition.leader_epoch, successor))
-        return [self._operation(leader, moves[:PARTITIONS_AT_ONCE]) for leader, moves in found.items()]
+                by_leader.setdefault(partition.leader, []).append((where, partition.leader_epoch, successor))
+        return [self._operation(leader, moves[:PARTITIONS_AT_ONCE]) for leader, moves in by_leader.items()]
 
     def successor(self, where: PartitionKey) -> str:
         """Return the replica to elect for a partition that `poll` has left without a leader, or ""."""

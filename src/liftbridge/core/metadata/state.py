@@ -227,7 +227,7 @@ class ClusterState:
 
         Deleted streams are included while they are in `deleted_ids`. Unchanged streams are not scanned.
         """
-        newest_first = takewhile(lambda each: self._changed[each] > index, reversed(self._changed))
+        newest_first = takewhile(lambda key: self._changed[key] > index, reversed(self._changed))
         return list(newest_first)[::-1]
 
     def in_sync(self, broker: str) -> int:
@@ -406,7 +406,7 @@ class ClusterState:
                     raise SnapshotError(f"the snapshot holds stream {stream.name!r} twice")
                 restored._add(stream)
             restored._deleted = dict.fromkeys(decode_stream_id(data) for data in message.deleted_stream_ids)
-            restored._deletions = {each.name: each.index for each in message.deletions}
+            restored._deletions = {deletion.name: deletion.index for deletion in message.deletions}
             restored._groups = ConsumerGroupTable.decode(message.groups)
             restored._brokers = BrokerRegistry.decode(message.brokers)
         except (DecodeError, OperationError) as error:
@@ -525,14 +525,16 @@ class ClusterState:
             PartitionRecord(
                 id=partition_id,
                 replicas=placement.replicas,
-                isr=tuple(each for each in placement.replicas if not self._brokers.known_dead(each)),
+                isr=tuple(broker for broker in placement.replicas if not self._brokers.known_dead(broker)),
                 leader=placement.leader,
                 leader_epoch=index,
                 epoch=index,
             )
             for partition_id, placement in enumerate(placements, first)
         )
-        return tuple(without_impaired_followers(each, guarantees, self._brokers) for each in partitions)
+        return tuple(
+            without_impaired_followers(partition, guarantees, self._brokers) for partition in partitions
+        )
 
     def _grown(self, index: int, operation: AddPartitionsOperation) -> StreamRecord:
         """Return the stream with the added partitions, which are read-only if all existing partitions are."""
@@ -716,7 +718,7 @@ def _erasures(partition: internal_pb2.PartitionState) -> ErasedOffsetList:
         partition.erased_forgotten,
         partition.erased_end,
         tuple(partition.erased_ids),
-        tuple((each.first, each.next) for each in partition.given_up),
+        tuple((offsets.first, offsets.next) for offsets in partition.given_up),
         tuple(partition.erased_keys),
     )
 

@@ -112,7 +112,7 @@ def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> Str
         settings=edited(stream.settings, operation.settings, operation.reset),
         more_subjects=edited_subjects(stream, operation.add_subjects, operation.remove_subjects)[1:],
         guarantees=guarantees,
-        partitions=tuple(_with_guarantees(index, each, guarantees) for each in stream.partitions),
+        partitions=tuple(_with_guarantees(index, partition, guarantees) for partition in stream.partitions),
         mirror=_with_own_settings(stream.mirror, operation),
         key_fence=0 if operation.key_fence else stream.key_fence,
     )

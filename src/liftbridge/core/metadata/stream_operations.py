@@ -111,9 +111,9 @@ class PurgeStreamOperation:
             stream_id=self.stream_id.bytes,
             partitions=[
                 internal_pb2.Purge(
-                    partition=each.partition, before=each.before, leader_epoch=each.leader_epoch
+                    partition=point.partition, before=point.before, leader_epoch=point.leader_epoch
                 )
-                for each in self.partitions
+                for point in self.partitions
             ],
         )
         return envelope(internal_pb2.PURGE_STREAM, body)
@@ -285,7 +285,8 @@ def _decode_purge(body: bytes) -> PurgeStreamOperation:
         name=message.name,
         stream_id=decode_stream_id(message.stream_id),
         partitions=tuple(
-            PartitionPurgePoint(each.partition, each.before, each.leader_epoch) for each in message.partitions
+            PartitionPurgePoint(point.partition, point.before, point.leader_epoch)
+            for point in message.partitions
         ),
     )
 

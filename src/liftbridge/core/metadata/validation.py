@@ -247,8 +247,8 @@ def dead_letter_subject(namespace: str, origin: uuid.UUID) -> str:
 
 def dead_letter_namespace(name: str, subject: str) -> str | None:
     """Return the cluster namespace in a dead-letter stream's subject, or None for any other stream."""
-    found = _DEAD_LETTER_SUBJECT.fullmatch(subject) if name.endswith(DEAD_LETTER_SUFFIX) else None
-    return found and found[1]
+    match = _DEAD_LETTER_SUBJECT.fullmatch(subject) if name.endswith(DEAD_LETTER_SUFFIX) else None
+    return match and match[1]
 
 
 def records_requests(subject: str) -> bool:

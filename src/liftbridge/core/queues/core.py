@@ -356,11 +356,11 @@ class QueueStateMachine(JobLeaseTracker):
         at = 0
         while at < len(offsets):
             workers = sorted(self._available, key=_held)
-            each = -((at - len(offsets)) // len(workers))
+            share = -((at - len(offsets)) // len(workers))
             for worker in workers:
                 call = worker.call
                 assert call is not None, "a worker without a call takes no jobs"
-                part = offsets[at : at + min(each, worker.room)]
+                part = offsets[at : at + min(share, worker.room)]
                 if not part:
                     break
                 at += len(part)
@@ -399,10 +399,10 @@ class QueueStateMachine(JobLeaseTracker):
         unread = self._next_without_keys() if self._delivers else []
         if not unread or unread[0] < first:
             return
-        found = between(unread, first, next_offset)
-        others = {each for each in found if each not in keys or not order.acquire(each, keys[each])}
+        in_range = between(unread, first, next_offset)
+        others = {each for each in in_range if each not in keys or not order.acquire(each, keys[each])}
         self._unordered |= others & self._held_without_keys()
-        remove_sorted(order.open_without_keys, set(found) - self._unordered)
+        remove_sorted(order.open_without_keys, set(in_range) - self._unordered)
         waiting = others - self._unordered - jobs.dying.keys()
         jobs.withdraw(waiting)
         for offset in sorted(waiting & keys.keys()):
@@ -585,17 +585,17 @@ class QueueStateMachine(JobLeaseTracker):
         self._counts.dead_letters += len(stored)
         self._dead_changed = self.changed = True
 
-    def revive(self, found: Mapping[int, int]) -> int:
+    def revive(self, letters: Mapping[int, int]) -> int:
         """Put dead-lettered jobs back into the queue, and return how many.
 
         The caller must not write dead letters at the same time.
 
-        `found` maps job offsets to dead-letter offsets. The caller then passes the latter to
+        `letters` maps job offsets to dead-letter offsets. The caller then passes the latter to
         `skip_letters` or `settle_letters`.
         """
-        revived = [offset for offset in found if self.has_ended(offset)]
+        revived = [offset for offset in letters if self.has_ended(offset)]
         for offset in revived:
-            self._jobs.change(offset).letter = found[offset]
+            self._jobs.change(offset).letter = letters[offset]
             self.state.letters.recent.pop(offset, None)
         self._jobs.make_ready(revived)
         self.enter_order(revived)

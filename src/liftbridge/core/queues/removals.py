@@ -90,10 +90,10 @@ class RemovedJobSearch:
         between_passes = PASS_INTERVAL + len(self._jobs.delayed) * PASS_INTERVAL_PER_JOB
         self._delayed_due = now + (SECOND if self._delayed else between_passes)
 
-    def record_read(self, next_offset: int, found: Iterable[int], now: int) -> set[int]:
+    def record_read(self, next_offset: int, offsets: Iterable[int], now: int) -> set[int]:
         """Take a read of `unread` up to `next_offset`. Returns the missing jobs if the round ends."""
         count = bisect_left(self.unread, next_offset)
-        self._missing |= set(self.unread[:count]).difference(found)
+        self._missing |= set(self.unread[:count]).difference(offsets)
         del self.unread[:count]
         return set() if self.unread else self._end_round(now)
 

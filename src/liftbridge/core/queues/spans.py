@@ -141,23 +141,23 @@ class DelayedJobRangeIndex:
         Returns the removed jobs with their due times, and the number of jobs whose messages are gone.
         """
         stop = min(next_offset, span.end)
-        found = {
+        due_times = {
             offset: due
             for offset, due in dues.items()
             if span.first <= offset < stop and isinstance(due, int) and due > span.after
         }
         self.remove(span)
-        missing = max(0, span.count - len(found))
+        missing = max(0, span.count - len(due_times))
         if missing and stop < span.end:
             self.add(replace(span, first=stop, count=missing))
             missing = 0
-        later = sorted(due for due in found.values() if due > until)
+        later = sorted(due for due in due_times.values() if due > until)
         if len(later) <= READ_AHEAD:
-            return found, missing
+            return due_times, missing
         after = later[READ_AHEAD] - 1
-        kept = [offset for offset, due in found.items() if due > after]
+        kept = [offset for offset, due in due_times.items() if due > after]
         self.add(DelayedJobOffsetRange(min(kept), max(kept) + 1, len(kept), after, after + 1, later[-1]))
-        return {offset: due for offset, due in found.items() if due <= after}, missing
+        return {offset: due for offset, due in due_times.items() if due <= after}, missing
 
 
 def _part_of(offset: int) -> int:

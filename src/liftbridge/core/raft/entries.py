@@ -95,8 +95,8 @@ class InMemoryRaftLog:
         """Return the last index up to `index` whose term is at most `term`, or `base_index` if none is."""
         index = min(index, self.last_index)
         while index > self.base_index:
-            found = self._entries[index - self.base_index - 1].term
-            if found <= term:
+            entry_term = self._entries[index - self.base_index - 1].term
+            if entry_term <= term:
                 return index
             index = self.first_of_term_at(index) - 1
         return self.base_index

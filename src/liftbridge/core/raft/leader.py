@@ -263,8 +263,8 @@ class RaftLeaderState:
     def _on_accepted(self, progress: RaftFollowerProgress, reply: AppendEntriesReply) -> None:
         advanced = self._matched(progress, reply.source, reply.match)
         if reply.sequence >= progress.since:
-            found = progress.mode is ReplicationMode.PROBE
-            if found or progress.is_missing(reply.sequence, reply.last_index):
+            was_probing = progress.mode is ReplicationMode.PROBE
+            if was_probing or progress.is_missing(reply.sequence, reply.last_index):
                 progress.replicate(self._core.sequence + 1)
             elif progress.is_unanswered(reply.sequence):
                 self._ask_again(reply.source, progress)

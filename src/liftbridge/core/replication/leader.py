@@ -115,7 +115,7 @@ class LeaderStateMachine(LeaderSteadyState):
         self._count_isr()
         # Give each in-sync replica the full maximum lag to report its first position.
         self.followers = {
-            each: FollowerProgress(last_caught_up=now) for each in partition.isr if each != broker
+            replica: FollowerProgress(last_caught_up=now) for replica in partition.isr if replica != broker
         }
 
     @property
@@ -198,7 +198,9 @@ class LeaderStateMachine(LeaderSteadyState):
 
     def followed_at(self, brokers: Iterable[str]) -> list[float]:
         """Return the latest time at which each broker is known to have followed this leader."""
-        return [self.followers[each].followed_at if each in self.followers else NEVER for each in brokers]
+        return [
+            self.followers[broker].followed_at if broker in self.followers else NEVER for broker in brokers
+        ]
 
     # -- ISR
 
@@ -248,7 +250,7 @@ class LeaderStateMachine(LeaderSteadyState):
         self._count_isr()
         if partition.epoch >= self.isr.epoch:
             self._replicas = partition.replicas
-        for broker in [each for each in self.followers if each not in self._replicas]:
+        for broker in [broker for broker in self.followers if broker not in self._replicas]:
             del self.followers[broker]
         for broker in self.isr.committed:
             if broker != self.broker:

@@ -119,7 +119,7 @@ class ListenerState:
         self._samples.clear()
 
     def _sample_at(self, time: float) -> _Sample:
-        return next((each for each in reversed(self._samples) if each.time <= time), _NO_SAMPLE)
+        return next((sample for sample in reversed(self._samples) if sample.time <= time), _NO_SAMPLE)
 
     def sample(self, began: float, now: float) -> None:
         """Take a sample. The listener has read everything that NATS had sent it by the time `began`."""
@@ -202,7 +202,9 @@ def without_newer(
     heard = Counter(identity for identity, _ in matches)
     end = len(matches) if recovered else 0
     while (
-        end and (each := matches[end - 1][0]) != recovered[-1][0] and (fetched[each], heard[each]) != (1, 1)
+        end
+        and (digest := matches[end - 1][0]) != recovered[-1][0]
+        and (fetched[digest], heard[digest]) != (1, 1)
     ):
         end -= 1
     return matches[:end]
@@ -224,7 +226,7 @@ def interleave(
     for identity, position in matches:
         copies[identity].append(position)
     # What the leader has missed is older than what it holds, so of equal messages it has the last ones.
-    positions = [copies[each].pop() if copies[each] else -1 for each, _ in reversed(recovered)]
+    positions = [copies[digest].pop() if copies[digest] else -1 for digest, _ in reversed(recovered)]
     waiting = deque(awaited)
     for position, (_, message) in zip(reversed(positions), recovered, strict=True):
         while waiting and waiting[0][0] < position:

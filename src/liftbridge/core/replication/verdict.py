@@ -122,7 +122,7 @@ def verdict_on(condition: LogCondition, partition: PartitionRecord, broker: str,
         standing = Standing.ONLY_REPLICA
     elif not partition.is_candidate(broker):
         standing = Standing.NOT_CANDIDATE
-    elif not any(partition.is_candidate(each) for each in partition.replicas if each != broker):
+    elif not any(partition.is_candidate(replica) for replica in partition.replicas if replica != broker):
         standing = Standing.ONLY_CANDIDATE
     elif (partition.leader, partition.leader_epoch) == (broker, last_epoch) and successors:
         standing = Standing.LEADER
@@ -150,7 +150,7 @@ def most_complete(candidates: Sequence[str], missing: Mapping[str, int]) -> str:
     candidate is considered, and counts as complete.
     """
     first, *others = candidates
-    return min([first, *filter(missing.__contains__, others)], key=lambda each: missing.get(each, 0))
+    return min([first, *filter(missing.__contains__, others)], key=lambda replica: missing.get(replica, 0))
 
 
 # -- what does it lack, and who may supply it?
@@ -195,7 +195,7 @@ def may_give_up(unanswered: Iterable[str], running: Sequence[str], *, matches_le
     Every running replica must have answered that it lacks the messages too. In a log that does not match the
     leader's, the same offsets could stand for other messages.
     """
-    return matches_leader and not any(each in running for each in unanswered)
+    return matches_leader and not any(broker in running for broker in unanswered)
 
 
 # -- may it truncate?
@@ -241,8 +241,8 @@ def witnesses(
     because it is the same server under an earlier id.
     """
     node = brokers[own].node_id if own in brokers else 0
-    others = [brokers[each] for each in partition.isr if each != own and each in brokers]
-    return [each for each in others if each.alive and each.node_id != node]
+    others = [brokers[broker] for broker in partition.isr if broker != own and broker in brokers]
+    return [other for other in others if other.alive and other.node_id != node]
 
 
 def confirmed_by(report: ReadReport, committed: int) -> OffsetRanges:
@@ -274,7 +274,7 @@ def may_delete(
         return False
     if not (others := witnesses(partition, brokers, own)):
         return not held
-    return not any(unconfirmed(held, partition, confirmations, each) for each in others)
+    return not any(unconfirmed(held, partition, confirmations, other) for other in others)
 
 
 def may_replace(partition: PartitionRecord, brokers: Mapping[str, RegisteredBroker], own: str) -> bool:

@@ -13,7 +13,7 @@ cpdef tuple read_whole_batches(
     cdef uint64_t position, start
     cdef size_t total = 0
     cdef int64_t place = offset
-    cdef bint found = False
+    cdef bint has_batch = False
     cdef _SegmentReadContext bodies = _SegmentReadContext(segment.codec)
     cdef list described = [], decoded = []
     if segment.holes:
@@ -27,14 +27,14 @@ cpdef tuple read_whole_batches(
             while position < segment.end:
                 if window_batch(&w, position, &info) == NULL or not window_follows(&w, position, &info):
                     break
-                found = batch_next(&info) > offset or (info.base_offset == offset and info.epoch > epoch)
-                if found:
+                has_batch = batch_next(&info) > offset or (info.base_offset == offset and info.epoch > epoch)
+                if has_batch:
                     break
                 position += info.length
         if w.reason != NULL or w.error:
             _raise_for(&w, segment.path)
         start = position
-        while found:
+        while has_batch:
             if segment.encrypted:
                 decoded.append(decoded_batch(segment, &w, position, &info))
             described.append((place, batch_next(&info), info.epoch, info.length))
@@ -44,7 +44,7 @@ cpdef tuple read_whole_batches(
             if position >= segment.end or total >= max_bytes or not window_holds_batch(&w, position):
                 break
             with nogil:
-                found = (
+                has_batch = (
                     window_batch(&w, position, &info) != NULL
                     and window_follows(&w, position, &info)
                     and total + info.length <= max_bytes

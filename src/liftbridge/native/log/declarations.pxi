@@ -136,8 +136,8 @@ cdef extern from "native/log/frames.h" nogil:
         size_t batch_bytes
         bint reverse
 
-    size_t frames_size(const record_list* found, const frame_format* form)
-    void frames_write(uint8_t* out, const record_list* found, const frame_format* form)
+    size_t frames_size(const record_list* selected, const frame_format* form)
+    void frames_write(uint8_t* out, const record_list* selected, const frame_format* form)
 
 cdef extern from "native/log/segment.h" nogil:
     const size_t WINDOW_AHEAD
@@ -182,8 +182,8 @@ cdef extern from "native/log/segment.h" nogil:
     const uint8_t* window_records(window* w, const uint8_t* batch, const batch_info* info)
     int collect_forward(
         window* w, uint64_t position, int64_t first, int64_t limit, const frame_format* form, size_t soft,
-        size_t hard, record_list* found, size_t* total, int64_t* next_offset)
+        size_t hard, record_list* selected, size_t* total, int64_t* next_offset)
     int collect_reverse(
         window* w, uint64_t position, uint64_t stop, int64_t floor, int64_t last, const frame_format* form,
-        size_t hard, record_list* found, size_t* total, int64_t* next_offset)
+        size_t hard, record_list* selected, size_t* total, int64_t* next_offset)
     uint64_t find_batch_from(window* w, uint64_t start, int64_t next_offset)

@@ -7,7 +7,7 @@
 cdef extern from "native/shared/batch.h" nogil:
     const char* batch_records(
         const uint8_t* records, const batch_info* info, int64_t first, int64_t limit, int64_t now,
-        const clock_errors* clock, int64_t bound, record_list* found)
+        const clock_errors* clock, int64_t bound, record_list* selected)
 
 
 cdef struct message_digest:
@@ -21,20 +21,20 @@ cdef struct digest_list:
     size_t capacity
 
 
-cdef int digests_add(digest_list* digests, const record_list* found) noexcept nogil:
+cdef int digests_add(digest_list* digests, const record_list* selected) noexcept nogil:
     """Append the digests of records. Returns -1 if out of memory."""
     cdef size_t i, capacity
     cdef void* grown
-    if digests.count + found.count > digests.capacity:
-        capacity = 2 * (digests.count + found.count)
+    if digests.count + selected.count > digests.capacity:
+        capacity = 2 * (digests.count + selected.count)
         grown = realloc(digests.entries, capacity * sizeof(message_digest))
         if grown == NULL:
             return -1
         digests.entries = <message_digest*>grown
         digests.capacity = capacity
-    for i in range(found.count):
-        digests.entries[digests.count].offset = found.refs[i].offset
-        digests.entries[digests.count].digest = c_xxh64(found.refs[i].payload, found.refs[i].payload_len)
+    for i in range(selected.count):
+        digests.entries[digests.count].offset = selected.refs[i].offset
+        digests.entries[digests.count].digest = c_xxh64(selected.refs[i].payload, selected.refs[i].payload_len)
         digests.count += 1
     return 0
 
@@ -47,7 +47,7 @@ def message_digests(LogSegment segment not None, int64_t first, int64_t limit, s
     """
     cdef window w
     cdef batch_info info
-    cdef record_list found
+    cdef record_list selected
     cdef digest_list digests
     cdef const uint8_t* batch
     cdef const uint8_t* records
@@ -61,7 +61,7 @@ def message_digests(LogSegment segment not None, int64_t first, int64_t limit, s
         limit = segment._readable_until(first, limit)
     if segment.index.count == 0 or first >= limit:
         return b"", max(first, limit)
-    memset(&found, 0, sizeof(found))
+    memset(&selected, 0, sizeof(selected))
     memset(&digests, 0, sizeof(digests))
     segment._open_window(&w, segment.end, WINDOW_AHEAD, False, bodies)
     position = segment._begin_at(&w, segment.index.entry_at(first))
@@ -76,12 +76,12 @@ def message_digests(LogSegment segment not None, int64_t first, int64_t limit, s
                     if records == NULL:
                         w.bad_at = position
                         break
-                    found.count = 0
-                    w.reason = batch_records(records, &info, first, limit, INT64_MIN, w.clock, w.bound, &found)
+                    selected.count = 0
+                    w.reason = batch_records(records, &info, first, limit, INT64_MIN, w.clock, w.bound, &selected)
                     if w.reason != NULL:
                         w.bad_at = position
                         break
-                    if digests_add(&digests, &found) < 0:
+                    if digests_add(&digests, &selected) < 0:
                         w.error = ENOMEM
                         break
                     next_offset = min(batch_next(&info), limit)
@@ -94,7 +94,7 @@ def message_digests(LogSegment segment not None, int64_t first, int64_t limit, s
         return PyBytes_FromStringAndSize(<char*>digests.entries, digests.count * sizeof(message_digest)), next_offset
     finally:
         free(w.data)
-        free(found.refs)
+        free(selected.refs)
         free(digests.entries)
 
 
@@ -103,15 +103,15 @@ def differing_digests(bytes own not None, bytes other not None):
     cdef const message_digest* a = <const message_digest*>PyBytes_AS_STRING(own)
     cdef const message_digest* b = <const message_digest*>PyBytes_AS_STRING(other)
     cdef size_t i = 0, j = 0, m = len(own) // sizeof(message_digest), n = len(other) // sizeof(message_digest)
-    cdef list found = []
+    cdef list differences = []
     while i < m and j < n:
         if a[i].offset == b[j].offset:
             if a[i].digest != b[j].digest:
-                found.append((a[i].offset, a[i].digest, b[j].digest))
+                differences.append((a[i].offset, a[i].digest, b[j].digest))
             i += 1
             j += 1
         elif a[i].offset < b[j].offset:
             i += 1
         else:
             j += 1
-    return found
+    return differences

@@ -16,8 +16,8 @@ cdef class ErasedKeys:
     cdef readonly tuple entries
 
     def __cinit__(self, entries=()):
-        self.entries = tuple(sorted(entries, key=lambda each: each[1]))
-        self.numbers = array("Q", [number for each in self.entries for number in each])
+        self.entries = tuple(sorted(entries, key=lambda entry: entry[1]))
+        self.numbers = array("Q", [number for entry in self.entries for number in entry])
         self.known.count = self.numbers.shape[0] // 3
         if self.known.count:
             self.known.keys = <const erased_key*> &self.numbers[0]

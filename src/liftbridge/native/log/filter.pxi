@@ -52,16 +52,16 @@ cdef class RecordFilter(FilterRules):
         self.state.cost = self.passed = 0
         self.first = -1
 
-    cdef void _record_read(self, const record_list* found, int64_t next_offset, bint reverse) noexcept:
-        """Record the statistics of a read that returned `found` and continues at offset `next_offset`."""
+    cdef void _record_read(self, const record_list* selected, int64_t next_offset, bint reverse) noexcept:
+        """Record the statistics of a read that returned `selected` and continues at offset `next_offset`."""
         cdef const record_ref* last
-        self.passed = found.count
+        self.passed = selected.count
         if self.state.cost:
             self.first = self.state.first
             self.timestamp = self.state.oldest if reverse else self.state.newest
-        if found.count:
-            self.previous = record_previous(&found.refs[0])
-            last = &found.refs[0 if reverse else found.count - 1]
+        if selected.count:
+            self.previous = record_previous(&selected.refs[0])
+            last = &selected.refs[0 if reverse else selected.count - 1]
             # The read stopped at this record, possibly mid-batch, so use its timestamp rather than the batch's.
             if next_offset == last.offset + (-1 if reverse else 1):
                 self.timestamp = record_timestamp(last)

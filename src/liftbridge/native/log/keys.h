@@ -225,8 +225,8 @@ static uint64_t pending_newest(const uint8_t *p, const uint8_t *end, int64_t bas
         if (!(load_u16(p + 8) & RECORD_HAS_KEY) || load_u64(p + RECORD_HEADER) != hash)
             continue;
         const uint8_t *stop = record_check(p, end, &delta, &timestamp, &ref);
-        const uint8_t *found = stop == NULL ? NULL : record_key(&ref, stop, (uint32_t)length);
-        if (found != NULL && memcmp(found, key, length) == 0)
+        const uint8_t *stored_key = stop == NULL ? NULL : record_key(&ref, stop, (uint32_t)length);
+        if (stored_key != NULL && memcmp(stored_key, key, length) == 0)
             link = link_to(base + delta, ref.flags);
     }
     return link;
@@ -290,10 +290,10 @@ static const char *keys_step(key_table *table, const uint8_t *records, const bat
     return reason;
 }
 
-/* Sets *found to the offset of the first record from `first` on whose key belongs to another partition, if there is
+/* Sets *misplaced to the offset of the first record from `first` on whose key belongs to another partition, if there is
  * one. Returns the same as keys_step. */
 static const char *find_misplaced(const uint8_t *records, const batch_info *info, int64_t first, uint32_t partition,
-                                  uint32_t partitions, int64_t *found)
+                                  uint32_t partitions, int64_t *misplaced)
 {
     static const uint64_t unused[2];
     const char *reason;
@@ -303,7 +303,7 @@ static const char *find_misplaced(const uint8_t *records, const batch_info *info
         for (const compact_record *record = group.records; record < group.records + group.count; record++)
             if (record->keyed && record->offset >= first &&
                 key_partition(record->key, record->key_len, partitions) != partition) {
-                *found = record->offset;
+                *misplaced = record->offset;
                 return NULL;
             }
     return reason;

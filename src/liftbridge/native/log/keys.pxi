@@ -44,7 +44,7 @@ cdef extern from "native/log/keys.h" nogil:
     const char* keys_step(key_table* table, const uint8_t* records, const batch_info* info, key_step step)
     const char* find_misplaced(
         const uint8_t* records, const batch_info* info, int64_t first, uint32_t partition, uint32_t partitions,
-        int64_t* found)
+        int64_t* misplaced)
     size_t keys_count(key_table* table)
     void table_dump(const key_table* table, uint8_t* out)
     int keys_merge(key_table* table, const uint8_t* dump, size_t length, int64_t first, int64_t limit)
@@ -176,20 +176,20 @@ cdef class KeyTable:
         Those that have expired at `now` are left out. A key that gets a new record meanwhile may be, too. Blocks.
         """
         cdef size_t count = len(self)
-        cdef bytes found = PyBytes_FromStringAndSize(NULL, count * sizeof(int64_t))
-        cdef int64_t* out = <int64_t*> PyBytes_AS_STRING(found)
+        cdef bytes packed = PyBytes_FromStringAndSize(NULL, count * sizeof(int64_t))
+        cdef int64_t* out = <int64_t*> PyBytes_AS_STRING(packed)
         with nogil:
             count = keys_offsets(<key_table*> self.table, first, limit, tombstones, now, out, count)
-        return memoryview(found).cast("q")[:count]
+        return memoryview(packed).cast("q")[:count]
 
     def expired(self, int64_t now):
         """Return the ascending offsets of the keys' newest records that have expired at `now`. Blocks."""
         cdef size_t count = len(self)
-        cdef bytes found = PyBytes_FromStringAndSize(NULL, count * sizeof(int64_t))
-        cdef int64_t* out = <int64_t*> PyBytes_AS_STRING(found)
+        cdef bytes packed = PyBytes_FromStringAndSize(NULL, count * sizeof(int64_t))
+        cdef int64_t* out = <int64_t*> PyBytes_AS_STRING(packed)
         with nogil:
             count = keys_expired(<key_table*> self.table, now, out, count)
-        return memoryview(found).cast("q")[:count]
+        return memoryview(packed).cast("q")[:count]
 
     def dump(self) -> bytes:
         """Return the content for `merge`. No other thread may use the table meanwhile."""
@@ -272,8 +272,8 @@ cdef class NewestOffsets:
 
     def part(self, int64_t offset, uint16_t span):
         """Return the first of the offsets from `offset` on, and those that are less than `span` above it."""
-        cdef bytes found = PyBytes_FromStringAndSize(NULL, span * sizeof(int64_t))
-        cdef int64_t* out = <int64_t*> PyBytes_AS_STRING(found)
+        cdef bytes packed = PyBytes_FromStringAndSize(NULL, span * sizeof(int64_t))
+        cdef int64_t* out = <int64_t*> PyBytes_AS_STRING(packed)
         cdef int64_t at = max(offset, self.first) - self.first, end = self.size, count = 0
         cdef uint64_t rest
         while at < end and count < span:
@@ -283,7 +283,7 @@ cdef class NewestOffsets:
                 count += 1
                 end = min(end, at + span)
             at = at + 1 if rest else (at | 63) + 1
-        return memoryview(found).cast("q")[:count]
+        return memoryview(packed).cast("q")[:count]
 
 
 cdef class _BatchScan:
@@ -313,13 +313,13 @@ cdef class _BatchScan:
 
     cdef bint advance(self) except -1:
         """Read the next batch into `info` and `records`. Return False at the end."""
-        cdef bint found
+        cdef bint has_batch
         self.bodies.opened.clear()
         with nogil:
-            found = self._read()
+            has_batch = self._read()
         if self.w.reason != NULL or self.w.error:
             _raise_for(&self.w, self.segment.path)
-        return found
+        return has_batch
 
     cdef bint advance_in_memory(self) noexcept nogil:
         """Like `advance`, but only for a plain batch that was read ahead, so that small batches need no GIL."""
@@ -354,40 +354,40 @@ def first_misplaced(LogSegment segment not None, int64_t offset, uint32_t partit
     Blocks. Raises CorruptBatchError, OSError.
     """
     cdef _BatchScan scan = _BatchScan(segment, offset)
-    cdef int64_t found = -1
+    cdef int64_t misplaced = -1
     cdef const char* reason
-    while found < 0 and scan.advance():
+    while misplaced < 0 and scan.advance():
         with nogil:
-            reason = find_misplaced(scan.records, &scan.info, offset, partition, partitions, &found)
-            while reason == NULL and found < 0 and scan.advance_in_memory():
-                reason = find_misplaced(scan.records, &scan.info, offset, partition, partitions, &found)
+            reason = find_misplaced(scan.records, &scan.info, offset, partition, partitions, &misplaced)
+            while reason == NULL and misplaced < 0 and scan.advance_in_memory():
+                reason = find_misplaced(scan.records, &scan.info, offset, partition, partitions, &misplaced)
         scan.check(reason)
-    return found
+    return misplaced
 
 
 def offsets_of_erased(LogSegment segment not None, ErasedKeys erased not None):
     """Return the offsets of a segment's records that belong to erased keys. Blocks. Raises like `first_misplaced`."""
     cdef _BatchScan scan = _BatchScan(segment, segment.base_offset)
-    cdef record_list found
+    cdef record_list selected
     cdef const char* reason
     cdef size_t i
     cdef list offsets = []
-    memset(&found, 0, sizeof(found))
+    memset(&selected, 0, sizeof(selected))
     try:
         while scan.advance():
             with nogil:
                 while True:
-                    found.count = 0
+                    selected.count = 0
                     reason = batch_records(
-                        scan.records, &scan.info, 0, INT64_MAX, INT64_MIN, scan.w.clock, scan.w.bound, &found,
+                        scan.records, &scan.info, 0, INT64_MAX, INT64_MIN, scan.w.clock, scan.w.bound, &selected,
                     )
-                    for i in range(found.count):
-                        if record_is_erased(&erased.known, &found.refs[i]):
+                    for i in range(selected.count):
+                        if record_is_erased(&erased.known, &selected.refs[i]):
                             with gil:
-                                offsets.append(found.refs[i].offset)
+                                offsets.append(selected.refs[i].offset)
                     if reason != NULL or not scan.advance_in_memory():
                         break
             scan.check(reason)
         return offsets
     finally:
-        free(found.refs)
+        free(selected.refs)

@@ -74,10 +74,10 @@ cdef extern from "native/log/known_messages.h" nogil:
 
 
 cdef message_id scoped_id(const uint8_t* headers, size_t length, const uint8_t* key, size_t key_length) noexcept nogil:
-    cdef message_id found = id_find(headers, headers + length)
-    if found.length and key_length:
-        found.scope = c_xxh64(key, key_length)
-    return found
+    cdef message_id known_id = id_find(headers, headers + length)
+    if known_id.length and key_length:
+        known_id.scope = c_xxh64(key, key_length)
+    return known_id
 
 
 cdef class DeduplicationState:
@@ -256,8 +256,8 @@ cdef class DeduplicationState:
     cdef int64_t find(
         self, const uint8_t* headers, size_t length, const uint8_t* key, size_t key_length, int64_t now,
     ) noexcept nogil:
-        cdef message_id found = scoped_id(headers, length, key, key_length)
-        return ids_find(<known_ids*> self.ids, &found, now) if found.length else NO_ID
+        cdef message_id known_id = scoped_id(headers, length, key, key_length)
+        return ids_find(<known_ids*> self.ids, &known_id, now) if known_id.length else NO_ID
 
     cdef bint precede(self, const uint8_t* data, size_t length, int64_t offset) noexcept nogil:
         cdef message_id candidate
@@ -266,16 +266,16 @@ cdef class DeduplicationState:
         return ids_precede(<known_ids*> self.ids, &candidate, offset)
 
     cdef const uint8_t* newest(self, int64_t offset, size_t* length) noexcept nogil:
-        cdef message_id found = ids_newest(<known_ids*> self.ids, offset)
-        length[0] = found.length
-        return found.data
+        cdef message_id known_id = ids_newest(<known_ids*> self.ids, offset)
+        length[0] = known_id.length
+        return known_id.data
 
     cdef void add(
         self, const uint8_t* headers, size_t length, const uint8_t* key, size_t key_length, int64_t offset,
         int64_t timestamp,
     ) noexcept nogil:
-        cdef message_id found = scoped_id(headers, length, key, key_length)
-        ids_add(<known_ids*> self.ids, &found, offset, timestamp)
+        cdef message_id known_id = scoped_id(headers, length, key, key_length)
+        ids_add(<known_ids*> self.ids, &known_id, offset, timestamp)
 
     cdef int64_t find_number(self, uint64_t producer, uint64_t number) noexcept nogil:
         return producers_find(<known_producers*> self.producers, producer, number)

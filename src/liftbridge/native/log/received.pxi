@@ -146,13 +146,13 @@ cdef class ReceivedBatches:
         """
         cdef bytes opened
         cdef const uint8_t* records
-        cdef fingerprint* found
+        cdef fingerprint* prints
         cdef fingerprint* end
         cdef size_t at, count = 0
         for at in range(first, self.number):
             count += self.infos[at].count
-        found = end = <fingerprint*> malloc((count + 1) * sizeof(fingerprint))
-        if found == NULL:
+        prints = end = <fingerprint*> malloc((count + 1) * sizeof(fingerprint))
+        if prints == NULL:
             raise MemoryError
         try:
             for at in range(first, self.number):
@@ -164,9 +164,9 @@ cdef class ReceivedBatches:
                     end = batch_fingerprints(records, &self.infos[at], end)
                 if end == NULL:
                     return None
-            return PyBytes_FromStringAndSize(<char*> found, (end - found) * sizeof(fingerprint))
+            return PyBytes_FromStringAndSize(<char*> prints, (end - prints) * sizeof(fingerprint))
         finally:
-            free(found)
+            free(prints)
 
     def records(self, size_t number):
         assert number < self.number

@@ -12,7 +12,7 @@ def read_frames_backwards(
     `LogSegment.read_frames`.
     """
     cdef window w
-    cdef record_list found
+    cdef record_list selected
     cdef frame_format form = frame_format_of(framing, True)
     cdef size_t total = 0, soft = max_bytes if max_bytes else 1
     cdef size_t last, first
@@ -40,7 +40,7 @@ def read_frames_backwards(
     w.now = now
     if erased is not None:
         w.erased = erased.known
-    memset(&found, 0, sizeof(found))
+    memset(&selected, 0, sizeof(selected))
     try:
         if only is not None:
             w.filter = &only.state
@@ -52,7 +52,7 @@ def read_frames_backwards(
             with nogil:
                 rc = collect_reverse(
                     &w, position, stop, floor, offset, &form, soft * HARD_LIMIT_FACTOR,
-                    &found, &total, &next_offset)
+                    &selected, &total, &next_offset)
             if rc == 0 or w.reason == NULL or first == last:
                 break
             # The range contains a damaged batch. Retry with only the newest index interval, so that damage in older
@@ -60,17 +60,17 @@ def read_frames_backwards(
             first = last
             w.reason = NULL
             w.bad_first = w.bad_next = -1
-            found.count = total = 0
+            selected.count = total = 0
         if rc < 0:
             _raise_for(&w, segment.path)
         if next_offset >= offset:  # nothing was read, because the segment's first batch begins after `offset`
             next_offset = floor - 1
         if only is not None:
-            only._record_read(&found, next_offset, True)
-        return encode_frames(&found, &form), next_offset
+            only._record_read(&selected, next_offset, True)
+        return encode_frames(&selected, &form), next_offset
     finally:
         free(w.data)
-        free(found.refs)
+        free(selected.refs)
 
 
 cdef int64_t readable_from(LogSegment segment, int64_t offset, int64_t floor) except -1:

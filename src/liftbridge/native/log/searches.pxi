@@ -27,7 +27,7 @@ def first_offset_since(LogSegment segment not None, int64_t timestamp):
     cdef const uint8_t* records
     cdef size_t entry
     cdef uint64_t position, stop
-    cdef int64_t found = -1
+    cdef int64_t first_offset = -1
     cdef _SegmentReadContext bodies
     if segment.count == 0 or segment.last_timestamp < timestamp:
         return -1
@@ -39,7 +39,7 @@ def first_offset_since(LogSegment segment not None, int64_t timestamp):
             position = segment._begin_at(&w, entry)
             stop = segment._stop_of(entry)
             with nogil:
-                while position < stop and found == -1:
+                while position < stop and first_offset == -1:
                     batch = window_batch(&w, position, &info)
                     if batch == NULL or not window_follows(&w, position, &info):
                         break
@@ -48,8 +48,8 @@ def first_offset_since(LogSegment segment not None, int64_t timestamp):
                         if records == NULL:
                             w.bad_at = position
                             break
-                        found = batch_first_since(records, &info, timestamp)
-                        if found < -1:
+                        first_offset = batch_first_since(records, &info, timestamp)
+                        if first_offset < -1:
                             window_bad(&w, position, b"a record in it is malformed")
                             break
                     position += info.length
@@ -58,8 +58,8 @@ def first_offset_since(LogSegment segment not None, int64_t timestamp):
             # If nothing was found, the expected record was compacted away or lost. Continue at the next index
             # entry.
             entry += 1
-            if found != -1 or entry == segment.index.count:
-                return found
+            if first_offset != -1 or entry == segment.index.count:
+                return first_offset
             bodies.opened.clear()
             w.ahead = WINDOW_AHEAD  # read further ahead, since the search may now cover many entries
     finally:

@@ -66,7 +66,7 @@ cdef class FilterIndex:
     cdef uint8_t[::1] bits
     cdef uint64_t mask
     cdef size_t marked  # how many terms the bitmap has, including those that were removed since it was built
-    cdef set found  # the terms of the current search
+    cdef set matched_terms  # the terms of the current search
     cdef uint64_t recent[RECENT_TERMS]  # some of them, so that a repeated key creates no Python object
     cdef readonly int64_t timestamp  # of the last record that was searched
 
@@ -112,7 +112,7 @@ cdef class FilterIndex:
         cdef const uint8_t* p = frame
         cdef const uint8_t* end = p + len(frame)
         cdef stored_field record
-        self.found = set()
+        self.matched_terms = set()
         memset(self.recent, 0, sizeof(self.recent))
         p += min(len(frame), <Py_ssize_t> GRPC_PREFIX)
         while p < end:
@@ -120,7 +120,7 @@ cdef class FilterIndex:
             if p == NULL or record.data == NULL:
                 raise ValueError("this is not a single RecordBatch")
             self._search_record(record.data, p)
-        return set().union(*[self.owners.get(term, ()) for term in self.found])
+        return set().union(*[self.owners.get(term, ()) for term in self.matched_terms])
 
     cdef int _search_record(self, const uint8_t* p, const uint8_t* end) except -1:
         cdef stored_field field, key = stored_field(0, p, 0), subject = key
@@ -157,5 +157,5 @@ cdef class FilterIndex:
     cdef inline int _find(self, uint64_t term) except -1:
         if self._may_have(term) and (self.recent[term % RECENT_TERMS] != term or term == 0):
             self.recent[term % RECENT_TERMS] = term
-            self.found.add(term)
+            self.matched_terms.add(term)
         return 0

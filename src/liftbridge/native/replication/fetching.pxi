@@ -77,12 +77,12 @@ cdef class BatchReceiver:
 
 cdef object parse_batches(tuple batches, bytes payload):
     """Return the `ReceivedBatches` in `payload`. Raises ValueError if they differ from their descriptions."""
-    cdef BatchInfo each = batches[0]
+    cdef BatchInfo batch = batches[0]
     cdef bint matches
-    received = ReceivedBatches(payload, each.first)
+    received = ReceivedBatches(payload, batch.first)
     matches = len(received) == len(batches)
-    for number, each in enumerate(batches):
-        matches = matches and received[number] == (each.first, each.next_offset, each.epoch, each.size)
+    for number, batch in enumerate(batches):
+        matches = matches and received[number] == (batch.first, batch.next_offset, batch.epoch, batch.size)
     if not matches:
         raise ValueError("the batches are not those that were announced in the message header")
     return received

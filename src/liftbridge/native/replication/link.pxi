@@ -61,10 +61,10 @@ cdef class FollowerLinkEnd:
                 self.announced = update
                 return 0
         described = update.messages[-1][1] if update.has_receiver else None
-        for partition, each in update.messages:
-            work += 1 if isinstance(each, ReplicationDataMessage) else SESSION_WORK
+        for partition, item in update.messages:
+            work += 1 if isinstance(item, ReplicationDataMessage) else SESSION_WORK
             if partition.is_declared:
-                partition.receiver.receive(each, message if each is described else b"")
+                partition.receiver.receive(item, message if item is described else b"")
         if update.clock is not None:
             self.link_output.add_record(self.codec.clock(update.clock))
         if self.receipts.dealt_with(update.payload):

@@ -192,7 +192,7 @@ cdef class FollowerSessions:
         """Send the result of `read_batches`, and return its size. An empty one is sent if an offset has changed."""
         cdef LeaderLinkEnd link = session.sender.link
         cdef ReplicationDataMessage data = self.machine.data(
-            link.broker, session.number, [BatchInfo(*each) for each in described]
+            link.broker, session.number, [BatchInfo(*fields) for fields in described]
         )
         if data is None:
             return 0

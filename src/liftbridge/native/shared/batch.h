@@ -374,8 +374,8 @@ static inline const uint8_t *record_link(const record_ref *ref)
 
 static inline const uint8_t *field_skip(const uint8_t *p, const uint8_t *end, uint8_t tag, size_t length)
 {
-    uint64_t found;
-    if (p >= end || *p != tag || (p = varint_read(p + 1, end, &found)) == NULL || found != length ||
+    uint64_t stored_length;
+    if (p >= end || *p != tag || (p = varint_read(p + 1, end, &stored_length)) == NULL || stored_length != length ||
         (size_t)(end - p) < length)
         return NULL;
     return p + length;

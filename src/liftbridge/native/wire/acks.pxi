@@ -115,15 +115,15 @@ cdef class AckRouter(SubscriptionSink):
         """Return the `CallResponses` and the number of each unacked message of this size and subject."""
         cdef const PartEntry* entry
         cdef Part part
-        cdef list found = []
+        cdef list unacked = []
         for part in self.lanes.parts:
             if part.state == IN_NATS and (subject is None or subject == part.lane.subject):
                 entry = part.first_entry()
                 for _ in range(part.header.count):
                     if entry.size > above and (<CallResponses> part.owner).unacked.find(entry.message) != NULL:
-                        found.append((part.owner, entry.message))
+                        unacked.append((part.owner, entry.message))
                     entry = next_entry(entry)
-        return found
+        return unacked
 
     def lose(self, str cause) -> None:
         """Report an unknown outcome for all messages in NATS, because the connection for their acks was lost."""
@@ -144,7 +144,7 @@ cdef class AckRouter(SubscriptionSink):
             fail_messages(larger, "OUTCOME_UNKNOWN", with_advice("OUTCOME_UNKNOWN", cause))
             return
         responses, number = larger[0]
-        later = [each for each in self.in_nats() if each[0] is responses and each[1] > number]
+        later = [unacked for unacked in self.in_nats() if unacked[0] is responses and unacked[1] > number]
         fail_messages(larger, "MESSAGE_TOO_LARGE", cause)
         fail_messages(later, "PUBLISH_AGAIN", with_advice("PUBLISH_AGAIN", behind))
 
@@ -216,13 +216,13 @@ cdef int give_up_before(CallResponses responses, uint64_t number) except -1:
     """Stop waiting for the earlier messages of a batch, because the leader has missed the one before `number`."""
     cdef SentMessage refused = responses.unacked.find(number)[0]
     cdef SentMessage* earlier = responses.unacked.find(number - 1)
-    cdef uint64_t each
+    cdef uint64_t earlier_number
     if earlier == NULL or earlier.batch != refused.batch or earlier.index + 1 != refused.index:
         return 0
-    for each in range(number - min(number, refused.index), number):
-        earlier = responses.unacked.find(each)
+    for earlier_number in range(number - min(number, refused.index), number):
+        earlier = responses.unacked.find(earlier_number)
         if earlier != NULL and earlier.batch == refused.batch:
-            responses.fail(each, ACK_MISSING)
+            responses.fail(earlier_number, ACK_MISSING)
     return 0
 
 

@@ -15,7 +15,7 @@ cdef int timing_header(const ProtoField* entry, ProtoField* value) noexcept nogi
 # the current time.
 cdef JobDelay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, int64_t now) noexcept nogil
 # Return an error message if a delayed message would be removed before it is due, otherwise None.
-cdef bytes refusal_of_delay(JobDelay found, bytes stream, int64_t retention)
+cdef bytes refusal_of_delay(JobDelay job, bytes stream, int64_t retention)
 
 
 cdef class JobDelayTracker:
@@ -24,4 +24,4 @@ cdef class JobDelayTracker:
     cdef readonly int64_t until  # when that message is due, but at most a day after it was stored
     cdef readonly int64_t expiring_until  # like `until`, for the last message that expires before it is due
 
-    cdef void record(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil
+    cdef void record(self, JobDelay job, int64_t offset, int64_t now) noexcept nogil

@@ -171,40 +171,40 @@ def delay_of(bytes value not None) -> int:
 
 
 cdef JobDelay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, int64_t now) noexcept nogil:
-    cdef JobDelay found
+    cdef JobDelay job
     cdef ProtoField field, value
     cdef int64_t at = 0
     cdef int kind
-    found.delay = 0
-    found.ttl = TTL_NONE
+    job.delay = 0
+    job.ttl = TTL_NONE
     while p != NULL and p < end:
         p = get_field(p, end, &field)
         kind = timing_header(&field, &value) if p != NULL and field.number == number and field.wire == 2 else 0
         if kind == DELIVER_AT_HEADER:
             at = parse_deliver_at(value.data, value.length)
         elif kind == DELAY_HEADER:
-            found.delay = parse_delay(value.data, value.length)
+            job.delay = parse_delay(value.data, value.length)
         elif kind == EXPIRY_HEADER:
-            found.ttl = parse_ttl(value.data, value.length)
-    if at == DELAY_BAD or found.delay == DELAY_BAD:  # a job with an invalid delay is dead-lettered at once
-        found.delay = 0
+            job.ttl = parse_ttl(value.data, value.length)
+    if at == DELAY_BAD or job.delay == DELAY_BAD:  # a job with an invalid delay is dead-lettered at once
+        job.delay = 0
     elif at:
-        found.delay = max(found.delay, at - (now if now else wall_clock()))
-    return found
+        job.delay = max(job.delay, at - (now if now else wall_clock()))
+    return job
 
 
-cdef bytes refusal_of_delay(JobDelay found, bytes stream, int64_t retention):
+cdef bytes refusal_of_delay(JobDelay job, bytes stream, int64_t retention):
     cdef str name
-    if 0 < found.ttl <= found.delay:
+    if 0 < job.ttl <= job.delay:
         return (
-            f"the delay of {found.delay / 1e9:.10g} s is not shorter than the message's time to live of "
-            f"{found.ttl / 1e9:.10g} s, so the job would never run; raise its ttl (the header Nats-TTL) or leave it out"
+            f"the delay of {job.delay / 1e9:.10g} s is not shorter than the message's time to live of "
+            f"{job.ttl / 1e9:.10g} s, so the job would never run; raise its ttl (the header Nats-TTL) or leave it out"
         ).encode()
-    if not 0 < retention < found.delay:
+    if not 0 < retention < job.delay:
         return None
     name = stream.decode(errors="replace")
     return (
-        f"the delay of {found.delay / 1e9:.10g} s is longer than the retention of stream {name!r}, "
+        f"the delay of {job.delay / 1e9:.10g} s is longer than the retention of stream {name!r}, "
         f"{retention / 1e9:.10g} s, so the job would never run; raise it with `liftbridge stream edit "
         "--retention-max-age` (its default is streams.retention.max.age)"
     ).encode()
@@ -221,11 +221,11 @@ def delay_refusal(bytes message not None, bytes stream not None, int64_t retenti
 cdef class JobDelayTracker:
     """The longest delay that a partition has stored recently, for the health report. Times are in ns."""
 
-    cdef void record(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil:
-        cdef int64_t until = now + min(found.delay, 86400 * ONE_SECOND)
-        if 0 < found.ttl <= found.delay:
+    cdef void record(self, JobDelay job, int64_t offset, int64_t now) noexcept nogil:
+        cdef int64_t until = now + min(job.delay, 86400 * ONE_SECOND)
+        if 0 < job.ttl <= job.delay:
             self.expiring_until = max(self.expiring_until, until)
-        elif found.delay >= self.longest or now >= self.until:
-            self.longest = found.delay
+        elif job.delay >= self.longest or now >= self.until:
+            self.longest = job.delay
             self.offset = offset
             self.until = until

@@ -8,5 +8,5 @@ cdef struct MessageScan:  # the result of `find_whole`; `whole_messages` explain
     int64_t length
 
 cdef size_t message_length(const uint8_t* p) noexcept nogil
-cdef void find_whole(const uint8_t* data, size_t size, size_t max_message, MessageScan* found) noexcept nogil
+cdef void find_whole(const uint8_t* data, size_t size, size_t max_message, MessageScan* scan) noexcept nogil
 cdef void put_grpc_prefix(ByteBuffer* b, size_t length) noexcept nogil

@@ -6,21 +6,21 @@ cdef inline size_t message_length(const uint8_t* p) noexcept nogil:
     return (<size_t> p[1] << 24) | (<size_t> p[2] << 16) | (<size_t> p[3] << 8) | p[4]
 
 
-cdef void find_whole(const uint8_t* data, size_t size, size_t max_message, MessageScan* found) noexcept nogil:
+cdef void find_whole(const uint8_t* data, size_t size, size_t max_message, MessageScan* scan) noexcept nogil:
     cdef const uint8_t* p
     cdef size_t end = 0, length
     while size - end >= GRPC_PREFIX:
         p = data + end
         length = message_length(p)
         if p[0] != 0 or length > max_message or size - end - GRPC_PREFIX < length:
-            found.end = end
-            found.flag = p[0]
-            found.length = length
+            scan.end = end
+            scan.flag = p[0]
+            scan.length = length
             return
         end += GRPC_PREFIX + length
-    found.end = end
-    found.flag = 0
-    found.length = -1
+    scan.end = end
+    scan.flag = 0
+    scan.length = -1
 
 
 def whole_messages(data, size_t max_message):
@@ -31,11 +31,11 @@ def whole_messages(data, size_t max_message):
     longer than `max_message` bytes, which the caller must reject.
     """
     cdef Py_buffer view
-    cdef MessageScan found
+    cdef MessageScan scan
     PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
     try:
-        find_whole(<const uint8_t*> view.buf, view.len, max_message, &found)
-        return found.end, found.flag, found.length
+        find_whole(<const uint8_t*> view.buf, view.len, max_message, &scan)
+        return scan.end, scan.flag, scan.length
     finally:
         PyBuffer_Release(&view)
 

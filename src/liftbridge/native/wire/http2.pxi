@@ -163,9 +163,9 @@ cdef class InboundHttp2Stream:
 
     def whole(self, size_t max_message):
         """Apply `whole_messages` to the buffered bytes."""
-        cdef MessageScan found
-        find_whole(self.inbound.data + self.start, self.inbound.length - self.start, max_message, &found)
-        return found.end, found.flag, found.length
+        cdef MessageScan scan
+        find_whole(self.inbound.data + self.start, self.inbound.length - self.start, max_message, &scan)
+        return scan.end, scan.flag, scan.length
 
     def peek(self, size_t size) -> bytes:
         """Return the first `size` bytes, and do not remove them."""
@@ -454,13 +454,13 @@ cdef class ConnectionFlowControl:
     def move_to(self, SharedBufferBudget account not None) -> None:
         """Count this connection against another `SharedBufferBudget` from now on. No call may be waiting."""
         cdef int64_t funded = self.funded
-        cdef SharedBufferBudget each
+        cdef SharedBufferBudget budget
         self.fund(0)
-        for each, sign in ((self.account, -1), (account, 1)):
-            each.held += sign * self.held
-            each.granted += sign * self.granted
-            each.extra_window += sign * self.extra_window
-            each.call_windows += sign * self.extra_window
+        for budget, sign in ((self.account, -1), (account, 1)):
+            budget.held += sign * self.held
+            budget.granted += sign * self.granted
+            budget.extra_window += sign * self.extra_window
+            budget.call_windows += sign * self.extra_window
         self.writer.charge(account)
         self.account = account
         self.fund(funded)

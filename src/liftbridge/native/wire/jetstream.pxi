@@ -21,15 +21,15 @@ cdef bint is_unsupported(const NatsHeader* header) noexcept nogil:
 cdef int add_conditional_headers(
     const uint8_t* block, size_t length, ByteBuffer* headers, PublishConditions* conditions,
 ) noexcept nogil:
-    cdef NatsHeader[MAX_NATS_HEADERS] found
+    cdef NatsHeader[MAX_NATS_HEADERS] split
     cdef const NatsHeader* header
     cdef int i
-    cdef int count = split_nats_headers(block, length, found)
+    cdef int count = split_nats_headers(block, length, split)
     memset(conditions, 0, sizeof(PublishConditions))
     if count < 0:
         conditions.status = UNREADABLE_HEADERS
     for i in range(count - 1, -1, -1):  # the first of two headers with the same name wins, as in JetStream
-        header = &found[i]
+        header = &split[i]
         if header.value_length == 0 or header.name_length < 9 or memcmp(header.name, b"Nats-", 5) != 0:
             continue
         if bytes_equal(header.name, header.name_length, b"Nats-Expected-Stream", 20):
@@ -42,7 +42,7 @@ cdef int add_conditional_headers(
             conditions.message_id = header[0]
         elif is_unsupported(header):
             conditions.unsupported = header[0]
-    return add_split_headers(found, count, headers)
+    return add_split_headers(split, count, headers)
 
 
 cdef int64_t header_number(const NatsHeader* header) noexcept nogil:

@@ -7,7 +7,7 @@
 #
 # Uses: bytes, envelope
 
-cdef int split_nats_headers(const uint8_t* p, size_t length, NatsHeader* found) noexcept nogil:
+cdef int split_nats_headers(const uint8_t* p, size_t length, NatsHeader* split) noexcept nogil:
     cdef const uint8_t* end = p + length
     cdef const uint8_t* line_end
     cdef const uint8_t* colon
@@ -23,15 +23,15 @@ cdef int split_nats_headers(const uint8_t* p, size_t length, NatsHeader* found) 
             continue
         if count == MAX_NATS_HEADERS or colon - p > MAX_HEADER_NAME or not is_utf8(p, colon - p):
             return -1
-        found[count].name = p
-        found[count].name_length = colon - p
+        split[count].name = p
+        split[count].name_length = colon - p
         p = colon + 1
         while p < line_end and (p[0] == 32 or p[0] == 9):
             p += 1
-        found[count].value = p
-        found[count].value_length = line_end - p
-        while found[count].value_length and p[found[count].value_length - 1] in (32, 9):
-            found[count].value_length -= 1
+        split[count].value = p
+        split[count].value_length = line_end - p
+        while split[count].value_length and p[split[count].value_length - 1] in (32, 9):
+            split[count].value_length -= 1
         count += 1
     return count
 
@@ -60,11 +60,11 @@ cdef bint contains_header(
 
 
 cdef int add_nats_headers(const uint8_t* data, size_t length, ByteBuffer* headers) noexcept nogil:
-    cdef NatsHeader[MAX_NATS_HEADERS] found
-    return add_split_headers(found, split_nats_headers(data, length, found), headers)
+    cdef NatsHeader[MAX_NATS_HEADERS] split
+    return add_split_headers(split, split_nats_headers(data, length, split), headers)
 
 
-cdef int add_split_headers(NatsHeader* found, int count, ByteBuffer* headers) noexcept nogil:
+cdef int add_split_headers(NatsHeader* split, int count, ByteBuffer* headers) noexcept nogil:
     cdef NatsHeader* header
     cdef size_t before = headers.length
     cdef size_t value_length, entry_length
@@ -72,7 +72,7 @@ cdef int add_split_headers(NatsHeader* found, int count, ByteBuffer* headers) no
     if count < 0:
         return 0
     for i in range(count):
-        header = &found[i]
+        header = &split[i]
         if header.name == NULL:
             continue  # already joined with an earlier header of the same name
         if (
@@ -83,14 +83,14 @@ cdef int add_split_headers(NatsHeader* found, int count, ByteBuffer* headers) no
             continue
         if bytes_equal(header.name, header.name_length, b"Nats-Msg-Id", 11):
             for j in range(i + 1, count):
-                if found[j].name != NULL and bytes_equal(found[j].name, found[j].name_length, header.name, 11):
-                    found[j].name = NULL
+                if split[j].name != NULL and bytes_equal(split[j].name, split[j].name_length, header.name, 11):
+                    split[j].name = NULL
         value_length = header.value_length
         for j in range(i + 1, count):
-            if found[j].name != NULL and bytes_equal(
-                found[j].name, found[j].name_length, header.name, header.name_length
+            if split[j].name != NULL and bytes_equal(
+                split[j].name, split[j].name_length, header.name, header.name_length
             ):
-                value_length += 2 + found[j].value_length  # with ", "
+                value_length += 2 + split[j].value_length  # with ", "
         entry_length = field_size(header.name_length) + 1 + varint_size(value_length) + value_length
         if bytes_reserve(headers, 11 + entry_length) < 0:
             return -2
@@ -101,10 +101,10 @@ cdef int add_split_headers(NatsHeader* found, int count, ByteBuffer* headers) no
         put_varint(headers, value_length)
         put(headers, header.value, header.value_length)
         for j in range(i + 1, count):
-            if found[j].name != NULL and bytes_equal(
-                found[j].name, found[j].name_length, header.name, header.name_length
+            if split[j].name != NULL and bytes_equal(
+                split[j].name, split[j].name_length, header.name, header.name_length
             ):
                 put(headers, b", ", 2)
-                put(headers, found[j].value, found[j].value_length)
-                found[j].name = NULL
+                put(headers, split[j].value, split[j].value_length)
+                split[j].name = NULL
     return 1

@@ -163,7 +163,7 @@ cdef class PartitionSink(SubscriptionSink):
         self.partitions = partitions
         self.key_tokens = key_tokens
         self.keyed = self.builder.linked = keyed
-        self.subjects = b"".join([each + b" " for each in subjects]) if key_tokens else b""
+        self.subjects = b"".join([subject + b" " for subject in subjects]) if key_tokens else b""
         self.subjects_data = self.subjects
 
     def skip_subjects(self, bytes internal) -> None:

@@ -162,15 +162,15 @@ cdef bint is_plain_copy(
     size_t block_size,
 ) noexcept nogil:
     cdef uint8_t checksum[PLAIN_CHECKSUM]
-    cdef const uint8_t* found = <const uint8_t*> memmem(value - block_size, block_size, mark, PLAIN_MARK)
+    cdef const uint8_t* mark_at = <const uint8_t*> memmem(value - block_size, block_size, mark, PLAIN_MARK)
     cdef const uint8_t* suffix
-    if found == NULL or value - found < PLAIN_MARK + PLAIN_CHECKSUM + PLAIN_SUFFIX:
+    if mark_at == NULL or value - mark_at < PLAIN_MARK + PLAIN_CHECKSUM + PLAIN_SUFFIX:
         return False
-    suffix = found + PLAIN_MARK + PLAIN_CHECKSUM
+    suffix = mark_at + PLAIN_MARK + PLAIN_CHECKSUM
     if suffix[0] == c":":
         return memcmp(suffix, b":2\t", PLAIN_SUFFIX) == 0 and not has_added_header(suffix, value)
     plain_checksum(checksum, subject, subject_length, value, value_length)
-    return memcmp(found + PLAIN_MARK, checksum, PLAIN_CHECKSUM) == 0
+    return memcmp(mark_at + PLAIN_MARK, checksum, PLAIN_CHECKSUM) == 0
 
 
 cdef bint is_any_plain_copy(

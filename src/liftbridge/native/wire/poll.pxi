@@ -27,7 +27,7 @@ cdef extern from "native/wire/poll.h" nogil:
         int fd, ready
     int poll_create()
     int poll_change(int set, int fd, int before, int after)
-    int poll_wait(int set, PollEvent* found, long ns)
+    int poll_wait(int set, PollEvent* ready, long ns)
     long long poll_now()
     int sched_yield()
 

@@ -63,7 +63,7 @@ cdef class PublishCall(InlineRequestHandler):
         route.acked = True  # with this flag, a publish that NATS refuses is reported as possibly stored
         if plain_recorders:
             route.marks = b"".join({plain.mark: None for plain, _ in plain_recorders})
-            route.prefixes = [b"%s%d." % (plain.prefix, each) for plain, each in plain_recorders]
+            route.prefixes = [b"%s%d." % (plain.prefix, partition) for plain, partition in plain_recorders]
         self.subject_stream = self.responses.stream_of(route)
 
     def restrict(self, permit not None, PermittedRoutes permitted not None) -> None:

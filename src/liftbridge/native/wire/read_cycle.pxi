@@ -55,7 +55,7 @@ cdef class ReadCycle:
 
     cpdef int end(self) except -1:
         """End the read cycle: run its callbacks and flush the send buffers."""
-        cdef SendBuffer each
+        cdef SendBuffer output
         while self.last:
             last = self.last
             self.last = {}
@@ -65,10 +65,10 @@ cdef class ReadCycle:
         if self.outgoing:
             outgoing = self.outgoing
             self.outgoing = []
-            for each in outgoing:
-                each.due = False
+            for output in outgoing:
+                output.due = False
                 try:
-                    each.flush()
+                    output.flush()
                 except Exception as error:
                     report_callback_failure(error)
         if self.calls:

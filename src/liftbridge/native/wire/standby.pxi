@@ -285,7 +285,7 @@ cdef class StandbyBuffer:
 
     cdef bytes unmatch(self):
         """Remove the records of no-ack messages, and return them for `rematch`, equal ones in their order."""
-        cdef bytearray found = bytearray()
+        cdef bytearray encoded = bytearray()
         cdef KnownRecord record
         cdef StandbyEntry* entry
         cdef int kind
@@ -299,12 +299,12 @@ cdef class StandbyBuffer:
                     record.identity = MessageIdentity(
                         record_hash=entry.hash, delivery_hash=entry.delivery_hash, is_awaited=False,
                     )
-                    found += (<char*> &record)[:sizeof(KnownRecord)]
+                    encoded += (<char*> &record)[:sizeof(KnownRecord)]
                     entry.offset = <int64_t> SETTLED if entry.is_record else NO_RECORD
                 if is_unmatched(entry):
                     self.index(entry)
                 entry = entry.newer
-        return bytes(found)
+        return bytes(encoded)
 
     cdef int rematch(self, bytes records, int64_t first, int64_t end) except -1:
         """Match those records from `unmatch` whose offsets are from `first` to below `end`."""
@@ -437,12 +437,12 @@ cdef class StandbyBuffer:
     def matches(self, uint64_t first) -> list:
         """Return the hash and the position of each no-ack message from a position on that is matched with a record."""
         cdef StandbyEntry* entry = self.messages.oldest
-        cdef list found = []
+        cdef list matched = []
         while entry != NULL:
             if entry.position >= first and not entry.is_awaited and SETTLED < entry.offset < NO_RECORD:
-                found.append((entry.hash, entry.position))
+                matched.append((entry.hash, entry.position))
             entry = entry.newer
-        return found
+        return matched
 
     def take_awaited(self, uint64_t end) -> list:
         """Give up the unmatched awaited messages before a position. Returns each with its position, encoded."""

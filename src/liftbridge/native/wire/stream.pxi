@@ -64,12 +64,12 @@ cdef class MessageIntake(InlineRequestHandler):
 
     def take(self, bytes messages not None, size_t start) -> int:
         """Handle some of the complete `messages` from the position `start` on, and return the next position."""
-        cdef MessageScan found
+        cdef MessageScan scan
         cdef const uint8_t* data = <const uint8_t*> PyBytes_AS_STRING(messages) + start
         assert start <= <size_t> len(messages), start
-        find_whole(data, len(messages) - start, len(messages), &found)
-        assert start + found.end == <size_t> len(messages), "the last message is incomplete"
-        return start + self.take_in(data, found.end)
+        find_whole(data, len(messages) - start, len(messages), &scan)
+        assert start + scan.end == <size_t> len(messages), "the last message is incomplete"
+        return start + self.take_in(data, scan.end)
 
     cpdef close(self):
         """Drop all further messages."""
@@ -109,24 +109,24 @@ cdef class GrpcCallStream(InboundHttp2Stream):
 
         Returns False if the task must be woken, because a request was left unprocessed or is invalid.
         """
-        cdef MessageScan found
+        cdef MessageScan scan
         cdef size_t size, used, total = 0, decompressed = 0, expanded
         while True:
-            find_whole(self.inbound.data + self.start, self.inbound.length - self.start, self.max_message, &found)
-            if found.end:
-                size = found.end
+            find_whole(self.inbound.data + self.start, self.inbound.length - self.start, self.max_message, &scan)
+            if scan.end:
+                size = scan.end
                 used = self.offer(self.inbound.data + self.start, size)
-            elif found.flag > (self.request_codec is not None) or found.length > <int64_t> self.max_message:
+            elif scan.flag > (self.request_codec is not None) or scan.length > <int64_t> self.max_message:
                 return False
             else:
-                size = GRPC_PREFIX + max(found.length, 0)
+                size = GRPC_PREFIX + max(scan.length, 0)
                 if self.inbound.length - self.start < size:
-                    if found.flag and size > CALL_BYTES:
+                    if scan.flag and size > CALL_BYTES:
                         return False  # the task reserves memory for its content too, and must do so in one step
                     break
                 if self.finished or decompressed >= MAX_INLINE_DECOMPRESSED:
                     return False
-                expanded = self.offer_compressed(found.length)
+                expanded = self.offer_compressed(scan.length)
                 decompressed += expanded
                 used = size if expanded else 0
             if used:

@@ -376,12 +376,12 @@ class NatsConnection:
 
     def _detach(self, sid: int) -> list[NatsParser]:
         """Remove the sink of a subscription, and return the parsers that had it."""
-        found = []
+        parsers = []
         for parser in {self._parser, *(link.parser for link in self._links)}:
             with suppress(KeyError):  # only one of two links may have it
                 parser.detach(sid)
-                found.append(parser)
-        return found
+                parsers.append(parser)
+        return parsers
 
     def change_sink(self, sid: int, sink: SubscriptionSink) -> None:
         """Deliver the messages of a subscription to another sink, including those in flight."""

@@ -264,7 +264,7 @@ async def open_connection(
     server accepts the connection.
     """
     failures: dict[int, str] = {}
-    found: list[EstablishedConnection] = []
+    established: list[EstablishedConnection] = []
 
     async def attempt(number: int, over: trio.Event) -> None:
         server = servers[number]
@@ -275,10 +275,10 @@ async def open_connection(
         except Exception as error:  # if the other side speaks another protocol, nats-py can raise anything
             failures[number] = f"{server}: {_describe_error(error, connect_timeout)}"
         else:
-            if found:
+            if established:
                 opened.stream.close()
             else:
-                found.append(opened)
+                established.append(opened)
                 attempts.cancel_scope.cancel()
         over.set()
 
@@ -290,11 +290,11 @@ async def open_connection(
                 with trio.move_on_after(NEXT_SERVER_DELAY):
                     await over.wait()
     except BaseException:
-        for opened in found:
+        for opened in established:
             opened.stream.close()
         raise
-    if found:
-        return found[0]
+    if established:
+        return established[0]
     raise NatsConnectError([failures[number] for number in sorted(failures)])
 
 
@@ -399,7 +399,7 @@ def discovered_servers(info: Mapping[str, Any], through: NatsAddress) -> list[Na
     urls = info.get("connect_urls")
     parts = urlsplit(through.url)
     user, at, _ = parts.netloc.rpartition("@")
-    found = []
+    addresses = []
     for host in urls if isinstance(urls, list) else []:
         url = f"{parts.scheme}://{user}{at}{host}"
         try:
@@ -410,8 +410,8 @@ def discovered_servers(info: Mapping[str, Any], through: NatsAddress) -> list[Na
             # Certificates rarely list the IP addresses that NATS servers advertise, so verify them against
             # the host name of `through`.
             tls_name = (through.tls_name or parts.hostname or "") if _is_ip(hostname) else ""
-            found.append(NatsAddress(url, tls_name))
-    return found
+            addresses.append(NatsAddress(url, tls_name))
+    return addresses
 
 
 def _is_ip(host: str) -> bool:

@@ -41,8 +41,8 @@ class ReflectionServicer(reflection_grpc.ServerReflectionServicer):
     async def ServerReflectionInfo(  # noqa: N802
         self, input_messages: AsyncIterator[ServerReflectionRequest], request: RpcRequest
     ) -> AsyncIterator[ServerReflectionResponse]:
-        async for each in input_messages:
-            yield _respond(each)
+        async for query in input_messages:
+            yield _respond(query)
 
 
 class AlphaReflectionServicer(reflection_v1alpha_grpc.ServerReflectionServicer):

@@ -92,7 +92,7 @@ class RequestBudget(SharedBufferBudget):
             self._shortage = trio.Event()
             self.is_watched = False
             self.has_granted = not self.has_waiters  # a later waiter gets a period of its own
-            holders = [each for each in self._connections if each.budget is self]
+            holders = [connection for connection in self._connections if connection.budget is self]
             for connection in holders:
                 connection.reset_progress()
             await trio.sleep(self._stall_timeout)

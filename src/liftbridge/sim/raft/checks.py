@@ -167,8 +167,8 @@ class RaftInvariantChecker(RaftHostCallbacks):
         ):
             key = (core.term, core.node_id, message.source)
             self._answers[key] = max(self._answers.get(key, 0), message.sequence)
-        if leadership is not None and (found := leadership.progress.get(message.source)) is not None:
-            progress = (found.match, found.next, found.active)
+        if leadership is not None and (follower := leadership.progress.get(message.source)) is not None:
+            progress = (follower.match, follower.next, follower.active)
         last = (core.log.last_term, core.log.last_index)
         has_leader = core.leader is not None and host.last_tick - host.led < core.options.election_ticks
         return PreviousRaftNodeState(

@@ -86,8 +86,8 @@ class RaftSimulation(SimulationBase):
         self.cluster.repair_membership()
 
     def _members(self) -> list[RaftHost]:
-        found = [self.cluster.host_of(node) for node in sorted(self.cluster.members.all)]
-        return [host for host in found if host is not None]
+        hosts = [self.cluster.host_of(node) for node in sorted(self.cluster.members.all)]
+        return [host for host in hosts if host is not None]
 
     def _at_rest(self) -> bool:
         leader = self.cluster.leader

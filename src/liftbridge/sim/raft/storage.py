@@ -142,8 +142,8 @@ class RaftStorage:
     # ---- start ----
 
     def _recover(self) -> None:
-        found = self._disk.read(SNAPSHOT)
-        self._snapshot = found[0] if found else None
+        stored = self._disk.read(SNAPSHOT)
+        self._snapshot = stored[0] if stored else None
         have = 0 if self._snapshot is None else self._snapshot.meta.index
         records = self._disk.read(JOURNAL)
         good = next((at for at, record in enumerate(records) if record is DAMAGED), len(records))

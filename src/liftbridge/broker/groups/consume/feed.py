@@ -188,7 +188,11 @@ class PartitionFeed(RecordSender):
 
     def _is_final(self, name: str) -> bool:
         stream = self._cluster.controller.state.streams.get(name)
-        return stream is not None and not stream.mirror and all(each.readonly for each in stream.partitions)
+        return (
+            stream is not None
+            and not stream.mirror
+            and all(partition.readonly for partition in stream.partitions)
+        )
 
     # One subscription.
 

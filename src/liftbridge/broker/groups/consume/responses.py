@@ -118,7 +118,9 @@ class ResponseQueue(ResponseLedger):
                 f"commit is {request.commit}, but the last response of this call has the id {self._last_id}"
             )
         if request.starts:
-            _record_starts(request, takewhile(lambda each: each.id <= request.commit, self._uncommitted))
+            _record_starts(
+                request, takewhile(lambda response: response.id <= request.commit, self._uncommitted)
+            )
         self._apply([request.commit])
 
 

@@ -122,10 +122,14 @@ class LeadershipTransfer:
         end = trio.current_time() + SHUTDOWN_TRANSFER_TIMEOUT
         while True:
             chosen = successors(self._controller.state, self._controller.broker, self._may_lead)
-            changes = [each for each in chosen if (each.stream_id, each.partition, each.epoch) not in tried]
+            changes = [
+                change for change in chosen if (change.stream_id, change.partition, change.epoch) not in tried
+            ]
             if not changes:
                 break
-            tried.update((each.stream_id, each.partition, each.epoch) for each in changes[:BATCH_SIZE])
+            tried.update(
+                (change.stream_id, change.partition, change.epoch) for change in changes[:BATCH_SIZE]
+            )
             seconds = max(COMMIT_TIMEOUT, end - trio.current_time())
             await self._transfer(changes[:BATCH_SIZE], seconds, force=True)
         left = [
@@ -210,7 +214,7 @@ class LeadershipTransfer:
             if flushing.cancelled_caught and not force:
                 logger.info("leaderships were not transferred: NATS does not answer")
                 return
-            held = [each for key in keys if (each := self._hold(key)) is not None]
+            held = [holding for key in keys if (holding := self._hold(key)) is not None]
             try:
                 with trio.move_on_after(seconds) as waiting:
                     for leader_role, _ in held:
@@ -270,7 +274,7 @@ class LeadershipTransfer:
 
     async def _answer_resume(self, message: internal_pb2.PartitionsMoving) -> None:
         self._finished.append(message.move)
-        self._streams.routes.unblock_clients([decode_key(each) for each in message.partitions])
+        self._streams.routes.unblock_clients([decode_key(encoded) for encoded in message.partitions])
 
     # -- on the controller
 

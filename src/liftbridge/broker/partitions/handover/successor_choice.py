@@ -66,12 +66,12 @@ class SuccessorChooser:
     def incomplete_leaderships(self) -> list[LeaderChange]:
         """Return a change to this server for each partition that it leads with holes, for `revise`."""
         return [
-            LeaderChange(*key_of(each), each.metadata.epoch, self._own)
-            for each in self._repairer.damaged_replicas
-            if each.metadata.leader == self._own
-            and each.matches_leader
-            and len(each.metadata.isr) > 1
-            and self._repairer.missing_offsets(each)
+            LeaderChange(*key_of(replica), replica.metadata.epoch, self._own)
+            for replica in self._repairer.damaged_replicas
+            if replica.metadata.leader == self._own
+            and replica.matches_leader
+            and len(replica.metadata.isr) > 1
+            and self._repairer.missing_offsets(replica)
         ]
 
     async def revise(self, changes: Sequence[LeaderChange], *, is_stopping: bool) -> list[LeaderChange]:
@@ -81,8 +81,8 @@ class SuccessorChooser:
             for change in changes
             if (replica := self._streams.replica((change.stream_id, change.partition))) is not None
         }
-        keys = [(each.stream_id, each.partition) for each in changes]
-        asked = {each for brokers in candidates.values() for each in brokers}.intersection(
+        keys = [(change.stream_id, change.partition) for change in changes]
+        asked = {broker for brokers in candidates.values() for broker in brokers}.intersection(
             self._requests.linked()
         )
         question = internal_pb2.PartitionsMoving(partitions=map(encode_key, keys))
@@ -92,7 +92,7 @@ class SuccessorChooser:
         revised = []
         for number, change in enumerate(changes):
             missing = {
-                broker: each[number] for broker, each in answers.items() if each[number] != CANNOT_LEAD
+                broker: counts[number] for broker, counts in answers.items() if counts[number] != CANNOT_LEAD
             }
             leader = most_complete(candidates.get(change, [change.leader]), missing)
             if leader != self._own:
@@ -103,8 +103,10 @@ class SuccessorChooser:
         """Return the servers that could lead, in the order of preference. This one stands for no change."""
         own = self._own
         brokers = self._state.brokers
-        staying = [each for each in partition.isr if brokers[each].serves and each not in partition.removing]
-        others = [each for each in staying if each != own]
+        staying = [
+            broker for broker in partition.isr if brokers[broker].serves and broker not in partition.removing
+        ]
+        others = [broker for broker in staying if broker != own]
         if is_stopping or brokers[own].state is not BrokerState.ACTIVE:
             return [proposed, *others]
         return [proposed, own, *others] if own in staying else [proposed, *others, own]
@@ -112,7 +114,8 @@ class SuccessorChooser:
     async def _answer(self, question: internal_pb2.PartitionsMoving) -> Sequence[int]:
         is_yielding = self._is_yielding()
         return [
-            CANNOT_LEAD if is_yielding else self._missing(decode_key(each)) for each in question.partitions
+            CANNOT_LEAD if is_yielding else self._missing(decode_key(encoded))
+            for encoded in question.partitions
         ]
 
     def _missing(self, key: PartitionKey) -> int:

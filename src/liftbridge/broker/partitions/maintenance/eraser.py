@@ -267,15 +267,15 @@ class LogEraser:
         return hindrance
 
     async def _remove_given_up(self, partition: PartitionReplica, progress: _ErasureProgress) -> None:
-        for each in _reached_given_up(partition, progress):
-            remove = partial(progress.log.maintenance.give_up, *each, self._throttle)
+        for offsets in _reached_given_up(partition, progress):
+            remove = partial(progress.log.maintenance.give_up, *offsets, self._throttle)
             try:
                 for kept in await trio.to_thread.run_sync(remove):
                     partition.replica_log.on_messages_changed()
                     logger.warning(KEPT_ASIDE, partition, "messages that the cluster has given up", kept)
             except CorruptBatchError as error:
                 partition.report_damage(int(Path(error.path).stem), "cleaner")
-            progress.given_up.add(each)  # a repair starts a new `_ErasureProgress`
+            progress.given_up.add(offsets)  # a repair starts a new `_ErasureProgress`
 
 
 def _reached_given_up(partition: PartitionReplica, progress: _ErasureProgress) -> list[tuple[int, int]]:

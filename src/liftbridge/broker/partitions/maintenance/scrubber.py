@@ -96,16 +96,18 @@ class LogScrubber:
     @property
     def progress(self) -> ScrubProgress:
         """The progress of all partitions together."""
-        found = self._progress.values()
-        return ScrubProgress(sum(each.stored for each in found), sum(each.checked for each in found))
+        progresses = self._progress.values()
+        return ScrubProgress(
+            sum(each.stored for each in progresses), sum(each.checked for each in progresses)
+        )
 
     @property
     def differing_offsets(self) -> int:
         """The number of offsets at which replicas have different messages."""
         return sum(
             difference.last - difference.first + 1
-            for found in self._differences.values()
-            for differences in found.values()
+            for by_broker in self._differences.values()
+            for differences in by_broker.values()
             for difference in differences
         )
 
@@ -175,15 +177,17 @@ class LogScrubber:
     async def _compare(self, partition: PartitionReplica, segment: SealedSegment) -> None:
         """Compare a segment with those of the other replicas."""
         try:
-            found = await self._comparison.compare(partition, segment.base_offset, segment.next_offset)
+            new_differences = await self._comparison.compare(
+                partition, segment.base_offset, segment.next_offset
+            )
         except CorruptBatchError:
             partition.report_damage(segment.base_offset, "scrub")
             return
         known = self._differences.setdefault(partition, {})
-        if found:
-            for difference in found:
+        if new_differences:
+            for difference in new_differences:
                 logger.error("%s: %s", partition, difference)
-            known[segment.base_offset] = found
+            known[segment.base_offset] = new_differences
         else:
             known.pop(segment.base_offset, None)
         texts = [str(difference) for differences in known.values() for difference in differences]

@@ -104,7 +104,9 @@ class DirectPublishRegistry:
     def plain_recorders(self, subject: str) -> list[tuple[PlainNatsRoute, int]]:
         """Return (route, partition id) for each partition that stores `subject` and has `nats-plain`
         enabled."""
-        return [(route.plain, each) for route, each in self._routes_of(subject) if route.plain is not None]
+        return [
+            (route.plain, number) for route, number in self._routes_of(subject) if route.plain is not None
+        ]
 
     def add(
         self,

@@ -139,8 +139,8 @@ async def _newest_offsets(
 ) -> NewestOffsets | _ListedOffsets:
     """Return the offsets in the first window of a range that are the newest of these keys, or of any key."""
     if keys:
-        found = {table.newest(key, tombstones) for key in keys}
-        return _ListedOffsets((each for each in found if each in offsets), offsets.stop)
+        newest = {table.newest(key, tombstones) for key in keys}
+        return _ListedOffsets((offset for offset in newest if offset in offsets), offsets.stop)
     window = offsets[:_OFFSETS_PER_WINDOW]
     find = partial(NewestOffsets, table, window.start, window.stop, tombstones=tombstones)
     return await run_in_thread(find, limiter=read_limits().key_tables)

@@ -64,9 +64,9 @@ class EncodedMessageCache:
             return await read()
         key = (content, offset)
         while True:
-            found = self._find(key, limit)
-            if found is not None:
-                return found
+            cached = self._find(key, limit)
+            if cached is not None:
+                return cached
             reading = self._reading.get(key)
             if reading is None:
                 break
@@ -83,12 +83,12 @@ class EncodedMessageCache:
         return result
 
     def _find(self, key: tuple[object, int], limit: int) -> Read | None:
-        found = self._kept.get(key)
-        if found is None or not _fits(found, key[1], limit):
+        cached = self._kept.get(key)
+        if cached is None or not _fits(cached, key[1], limit):
             return None
         self._kept.move_to_end(key)
         self.hits += 1
-        return found
+        return cached
 
     def _keep(self, key: tuple[object, int], result: Read) -> None:
         before = self._kept.get(key)
@@ -105,8 +105,8 @@ class EncodedMessageCache:
             self.size -= len(frames) + OVERHEAD_BYTES
 
 
-def _fits(found: Read, offset: int, limit: int) -> bool:
-    frames, next_offset = found
+def _fits(cached: Read, offset: int, limit: int) -> bool:
+    frames, next_offset = cached
     return next_offset <= limit and (
         len(frames) >= LARGE_BYTES or 2 * (next_offset - offset) >= limit - offset
     )

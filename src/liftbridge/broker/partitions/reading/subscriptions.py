@@ -210,7 +210,7 @@ async def forward(
             continue
         skip = _next_skip(partition, subscription, offset)
         ends = (skip, None if subscription.stop is None else subscription.stop + 1)
-        end = min((each for each in ends if each is not None), default=None)
+        end = min((end for end in ends if end is not None), default=None)
         limit = partition.replica_log.high_watermark + 1
         if offset >= limit:
             if partition.is_final and offset > partition.replica_log.written_offset:

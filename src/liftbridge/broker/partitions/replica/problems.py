@@ -27,7 +27,7 @@ class PartitionProblems:
         changed: is called when a problem has begun, changed or ended.
     """
 
-    __slots__ = ("_found", "_ingest", "_space", "changed")
+    __slots__ = ("_by_category", "_ingest", "_space", "changed")
 
     def __init__(
         self,
@@ -39,48 +39,50 @@ class PartitionProblems:
         self._ingest = ingest
         self._space = space
         self.changed = changed
-        self._found = {} if metadata is None else {PartitionProblemCategory.METADATA: metadata}
+        self._by_category = {} if metadata is None else {PartitionProblemCategory.METADATA: metadata}
 
     def get(self, source: PartitionProblemCategory) -> PartitionHealthProblem | None:
-        return self._found.get(source)
+        return self._by_category.get(source)
 
     def set(self, source: PartitionProblemCategory, problem: PartitionHealthProblem | None) -> None:
         """Set the health problem of the category `source`, or clear it if `problem` is None."""
-        before = self._found.get(source)
+        before = self._by_category.get(source)
         if problem is None:
             if before is None:
                 return
-            del self._found[source]
+            del self._by_category[source]
         else:
             if before is not None and before.cause is problem.cause:
                 if before.reason == problem.reason:
                     return
                 problem = replace(problem, since_ns=before.since_ns)
-            self._found[source] = problem
+            self._by_category[source] = problem
         self.changed()
 
     @property
     def nats_refusal(self) -> str:
         """Which subjects NATS refuses to deliver to this leader, and why. Empty if there are none."""
         sources = PartitionProblemCategory.SUBSCRIPTION, PartitionProblemCategory.MORE_SUBJECTS
-        return "; ".join(self._found[each].reason for each in sources if each in self._found)
+        return "; ".join(
+            self._by_category[source].reason for source in sources if source in self._by_category
+        )
 
     @property
     def _flaw(self) -> PartitionHealthProblem | None:
         """The most severe of the problems that affect only some messages."""
-        found = self._found
+        problems = self._by_category
         return (
-            found.get(PartitionProblemCategory.MORE_SUBJECTS)
-            or found.get(PartitionProblemCategory.DAMAGE)
-            or found.get(PartitionProblemCategory.DIFFERENCE)
-            or found.get(PartitionProblemCategory.VALUES)
-            or found.get(PartitionProblemCategory.IDS)
+            problems.get(PartitionProblemCategory.MORE_SUBJECTS)
+            or problems.get(PartitionProblemCategory.DAMAGE)
+            or problems.get(PartitionProblemCategory.DIFFERENCE)
+            or problems.get(PartitionProblemCategory.VALUES)
+            or problems.get(PartitionProblemCategory.IDS)
         )
 
     def worst(self, *, leads: bool) -> PartitionHealthProblem | None:
         """Return the most severe problem. A lost NATS connection and low disk space count only
         for a leader."""
-        own = self._found
+        own = self._by_category
         if not leads:
             conflict = own.get(PartitionProblemCategory.CONFLICT)
             return conflict or own.get(PartitionProblemCategory.METADATA) or self._flaw

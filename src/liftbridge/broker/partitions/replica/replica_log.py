@@ -362,7 +362,9 @@ class ReplicaLog(ReplicaProgress):
         )
         if erasures.offsets:
             ids = sorted(map(ERASED_ID.unpack, erasures.ids))
-            log.deduplication.set_erased(each for each in ids if each[0] >= self.metadata.purged)
+            log.deduplication.set_erased(
+                erased_id for erased_id in ids if erased_id[0] >= self.metadata.purged
+            )
             self.on_messages_changed()
             if log.start_offset == log.next_offset:
                 self.erasures_before = erasures.forgotten
@@ -507,7 +509,7 @@ class ReplicaLog(ReplicaProgress):
             partition=self.metadata.id,
             partitions=len(stream.partitions) if stream.refuses_misplaced_keys else 0,
             keyed=options.keyed,
-            subjects=[each.encode() for each in stream.subjects],
+            subjects=[subject.encode() for subject in stream.subjects],
             key_tokens=stream.settings.key_from_subject or 0,
             tombstones=options.compact and options.tombstones,
         )
@@ -534,7 +536,7 @@ class ReplicaLog(ReplicaProgress):
 
     def _is_stored_by_another_stream(self) -> bool:
         subjects = self.stream.partition_subjects(self.metadata.id)
-        return any(each in self.services.writable_subjects for each in subjects)
+        return any(subject in self.services.writable_subjects for subject in subjects)
 
     async def _confirm_waiting(self) -> None:
         while waiting := self._unconfirmed:
