@@ -1,4 +1,4 @@
-"""Servers made of real lanes, intakes and sinks. The test plays the network, NATS and the replicas."""
+"""Servers made of real lanes, appenders and sinks. The test plays the network, NATS and the replicas."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ class Server(wire.LaneSupervision):
         waiters = self.copies.waiters
         self.copies.waiters = {}
         with self.read_cycle:
-            for intake in waiters:
-                intake.on_confirmation()
+            for appender in waiters:
+                appender.on_confirmation()
 
     def receive_parts(self, sender, data):
         results = wire.FrameWriter(partial(self.cluster.post, sender, sender.lanes.receive_results))
@@ -120,13 +120,13 @@ class Partition:
         )  # fmt: skip
         self.sink.refusal = "UNKNOWN", "the disk is full"
         copier = wire.PartitionCopier(leader.copies, leader.holder, wire.copy_mark(STREAM_ID, self.number), 7)
-        self.intake = leader.route.intakes[self.number] = wire.PartitionIntake(
+        self.appender = leader.route.appenders[self.number] = wire.PartAppender(
             leader.table, self.sink, copier, lambda: self.is_shared, lambda callback: callback(True)
         )
 
     def elect(self, leader, kept):
         """Change to a leader that has the first `kept` messages."""
-        self.leader.route.intakes.pop(self.number).close()
+        self.leader.route.appenders.pop(self.number).close()
         del self.values[kept:]
         self.deduplication.truncate(kept)
         self._lead(leader)

@@ -123,9 +123,9 @@ def test_messages_wait_for_their_copies_after_a_change(leader, monkeypatch, chan
 
 
 def test_nothing_more_is_stored_after_nats_has_refused_a_copy(leader):
-    leader.partition.intake.refuse_subject("not permitted")
+    leader.partition.appender.refuse_subject("not permitted")
     leader.publish(b"a")
-    leader.partition.intake.refuse_subject("not permitted")
+    leader.partition.appender.refuse_subject("not permitted")
     leader.cluster.settle()
     assert (leader.stored(), leader.reasons()) == ([], ["INTERNAL"])
 
@@ -152,7 +152,7 @@ def values_in(payloads):
 
 
 def test_only_copies_that_were_held_before_a_trace_are_dropped(leader):
-    copier, holder = leader.partition.intake.copier, leader.server.holder
+    copier, holder = leader.partition.appender.copier, leader.server.holder
     copier.may_hold = True
     assert leader.publish(b"a", b"b") == []
     end = copier.held_end
@@ -166,20 +166,20 @@ def test_only_copies_that_were_held_before_a_trace_are_dropped(leader):
 
 @pytest.mark.parametrize("cause", ["message near the limit", "end of the leadership"])
 def test_held_copies_are_sent_first(leader, cause):
-    leader.partition.intake.copier.may_hold = True
+    leader.partition.appender.copier.may_hold = True
     leader.publish(b"a", b"b")
     if cause == "message near the limit":
         leader.server.nats.max_message = 1200
         assert values_in(leader.publish(bytes(1000))) == [b"a", b"b", bytes(1000)]
     else:
-        leader.partition.intake.close()
+        leader.partition.appender.close()
         assert values_in(leader.take_payloads()) == [b"a", b"b"]
 
 
 def test_held_copies_stay_within_their_share_of_the_budget(tmp_path):
     value = bytes(500_000)
     leader = Leader(tmp_path, value)
-    leader.partition.intake.copier.may_hold = True
+    leader.partition.appender.copier.may_hold = True
     held = 0
     while not (sent := leader.publish(value)):
         leader.partition.commit()

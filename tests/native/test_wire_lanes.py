@@ -31,7 +31,7 @@ PART_HEADER = struct.Struct("<16s5Q6I4B")
 PART_ENTRY = struct.Struct("<2Q4I")
 RESULT_HEADER = struct.Struct("<Qq3I")
 OUTCOME = struct.Struct("<2qIB")
-ANSWERED, REFUSED, DECLINED, INTERRUPTED = range(4)
+ANSWERED, PERMANENT_ERROR, RETRYABLE_ERROR, INTERRUPTED = range(4)
 
 
 @pytest.fixture(autouse=True)
@@ -272,10 +272,10 @@ def reasons(call):
     return [response.asyncError.reasonCode for response in responses]
 
 
-def result(ticket, status, outcomes, errors):
+def result(attempt_id, status, outcomes, errors):
     encoded = [api_pb2.PublishAsyncError(**error).SerializeToString() for error in errors]
     return (
-        RESULT_HEADER.pack(ticket, NOW, status, len(outcomes), len(errors))
+        RESULT_HEADER.pack(attempt_id, NOW, status, len(outcomes), len(errors))
         + b"".join(OUTCOME.pack(*outcome) for outcome in outcomes)
         + b"".join(struct.pack("<I", len(error)) + error for error in encoded)
     )
@@ -306,7 +306,7 @@ def test_stalled_lanes_take_turns_when_there_is_little_room(tmp_path):
 
 
 def test_result_with_an_error_that_clients_cannot_decode_is_invalid(server):
-    data = result(1, REFUSED, [], [{"message": "text"}]).replace(b"text", b"\xff" * 4)
+    data = result(1, PERMANENT_ERROR, [], [{"message": "text"}]).replace(b"text", b"\xff" * 4)
     with pytest.raises(ValueError, match="not a PublishAsyncError"):
         server.lanes.receive_results(data)
 
@@ -372,14 +372,14 @@ def test_response_with_10000_different_long_refusals_fits_into_4_mib(cluster, se
     )
     for _, _, data in cluster.in_transit:
         header = PART_HEADER.unpack_from(data)
-        ticket = header[2]
+        attempt_id = header[2]
         indexes = range(header[9])
         errors = [
-            {"code": "BAD_REQUEST", "reasonCode": "BAD_REQUEST", "message": f"{ticket} {index:01000}"}
+            {"code": "BAD_REQUEST", "reasonCode": "BAD_REQUEST", "message": f"{attempt_id} {index:01000}"}
             for index in indexes
         ]
         outcomes = [(-1, 0, index + 1, False) for index in indexes]
-        server.lanes.receive_results(result(ticket, ANSWERED, outcomes, errors))
+        server.lanes.receive_results(result(attempt_id, ANSWERED, outcomes, errors))
     answers = call.responses.take_answers()
     assert len(answers) < 4 << 20
     (response,) = unframe(answers, api_pb2.PublishBatchResponse)
@@ -425,7 +425,7 @@ def test_layout_of_parts_and_results_never_changes(tmp_path):
     encoded = numbered.SerializeToString()
     body = b"ack.1.0" + PART_ENTRY.pack(1, 77, 20_000, 6, 67, len(encoded)) + encoded
     header = {
-        "stream_id": STREAM_ID, "sender": sender, "ticket": 2, "previous": 1,
+        "stream_id": STREAM_ID, "sender": sender, "attempt_id": 2, "previous": 1,
         "producer": stored_producer(9, STREAM_ID, 5, partition), "oldest_number": 0, "partition": partition,
         "key_partitions": 5, "age": 0, "count": 1, "length": len(body), "inbox_length": 7, "kind": 2,
         "policy": 1, "numbering": 3, "is_awaited": 1,
@@ -440,7 +440,8 @@ def test_layout_of_parts_and_results_never_changes(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "status, reason, resent", [(REFUSED, "INTERNAL", 0), (DECLINED, "", 0), (INTERRUPTED, "", 1)]
+    "status, reason, resent",
+    [(PERMANENT_ERROR, "INTERNAL", 0), (RETRYABLE_ERROR, "", 0), (INTERRUPTED, "", 1)],
 )
 def test_statuses_of_results_never_change(cluster, server, status, reason, resent):
     call = server.open()

@@ -97,7 +97,7 @@ class ReceiveCounters:
     def rates_by_source(self, now: float) -> tuple[float, float, float]: ...
 
 class NatsRepublishBuffer:
-    waiters: dict[PartitionIntake, None]
+    waiters: dict[PartAppender, None]
     is_urgent: bool
     overdue_at: float
     enabled: bool
@@ -319,7 +319,7 @@ class StreamRoute:
     keyed: bool
     stream_id: Final[bytes]
     lanes: Final[dict[int, PublishLane]]
-    intakes: Final[dict[int, PartitionIntake]]
+    appenders: Final[dict[int, PartAppender]]
     in_nats: Final[set[int]]
     plain: Final[PlainNatsRoute | None]
     def __init__(
@@ -422,7 +422,7 @@ class PartitionCopier:
     def drop_held(self, end: int) -> None: ...
     def send_held(self) -> int: ...
 
-class PartitionIntake:
+class PartAppender:
     copier: Final[PartitionCopier]
     def __init__(
         self,

@@ -1,7 +1,8 @@
 """Delivers published messages to the leaders of their partitions, on this server or another one.
 
 A *lane* is this server's ordered path to one partition, and a *part* is a group of messages that it sends
-together. The messages never reach Python: `native/wire/lanes.pxi` sends them, and `intake.pxi` stores them.
+together. The messages never reach Python: `native/wire/lanes.pxi` sends them, and `part_receiver.pxi` stores
+them.
 
 `supervisor.py` tells the lanes where their leaders are and when to retry, and `transport.py` connects them to
 other servers. `admission.py` queues the calls whose lane is full, and `producers.py` looks up which messages

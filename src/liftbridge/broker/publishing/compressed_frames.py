@@ -2,7 +2,7 @@
 
 A compressed frame is `_MARK` and one Zstandard frame, which contains parts or results as usual
 (`native/wire/parts.pxi`). No other frame begins like that: a part begins with the UUID of its stream, and a
-result with a ticket, which counts from 1.
+result with an attempt id, which counts from 1.
 
 Invariant: frames are compressed only once `COMPRESSED_FRAMES_LEVEL` is in effect.
 

@@ -6,7 +6,7 @@ next sequence number under each earlier partition count. Messages below these nu
 partitions, which recognize them as duplicates (`native/wire/routing.pxi`).
 
 Invariant: an answer is final. It covers only committed messages, and a leader that knows the new count stores
-no further message under an earlier one (`native/wire/intake.pxi`).
+no further message under an earlier one (`native/wire/part_receiver.pxi`).
 
 Tests: tests/virtual/test_virtual_forwarded_publishes.py.
 """

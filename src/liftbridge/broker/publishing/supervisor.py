@@ -43,7 +43,7 @@ from liftbridge.util.containment import contained, run_contained
 
 RETRY_DELAY = 0.02
 # The delay grows with the number of stalled lanes, so that a server that is taking over thousands of
-# partitions is not kept busy declining retries.
+# partitions is not kept busy answering retries.
 RETRY_DELAY_PER_LANE = 0.0001
 # A server with a full disk has found out by then whether another one can take over.
 VERDICT_NS = 4 * 10**9
@@ -113,7 +113,7 @@ class LaneSupervisor(LaneSupervision):
         if (stream := self._stream_of(lane)) is not None:
             partition = stream.partitions[lane.partition]
             # A server that is shutting down still leads the partitions that no other server can take over.
-            leader = partition.leader or (self._own if lane.partition in lane.route.intakes else "")
+            leader = partition.leader or (self._own if lane.partition in lane.route.appenders else "")
             if stream.name == ACTIVITY_STREAM and leader != self._own:
                 leader = ""  # a resent event could follow newer ones of the next leader
             lane.via_nats = not self._is_enabled or bool(stream.group)
@@ -155,7 +155,7 @@ class LaneSupervisor(LaneSupervision):
     def explain_missing_leader(self, stream_id: bytes, partition: int) -> tuple[bool, str]:
         """For a part whose partition has no working leader here, return whether it fails for good, and why.
 
-        Otherwise the part is only declined, and its sender retries.
+        Otherwise the error is retryable, and the sender resends the part.
         """
         replica = self._streams.replica((uuid.UUID(bytes=stream_id), partition))
         if replica is None or replica.metadata.leader != self._own:

@@ -17,7 +17,7 @@ from collections import deque
 
 from liftbridge.client._queues.holdings import PartitionJobTracker
 
-# A partition counts as empty if it sends no requested job within this many seconds, plus an allowance for
+# A partition counts as empty if it sends no requested job within this many seconds, plus a margin for
 # network latency.
 _EMPTY_PARTITION_TIMEOUT = 0.02
 _PREFETCH_SECONDS = 0.05  # seconds of work to prefetch

@@ -1,4 +1,4 @@
-# The copies that a leader sends to NATS of the messages that it stores directly (intake.pxi).
+# The copies that a leader sends to NATS of the messages that it stores directly (part_receiver.pxi).
 #
 # A copy begins with a mark, the field `copyOf` of its Message. Numbers are little-endian.
 #

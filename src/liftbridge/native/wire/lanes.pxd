@@ -79,7 +79,7 @@ cdef class PublishLane:
     # Its parts are a linked list, in which those that were sent precede `first_queued`.
     cdef Part first, last, first_queued
     cdef uint64_t requeues  # how often sent parts have been queued again
-    cdef uint64_t last_ticket
+    cdef uint64_t last_attempt_id
     cdef int64_t retry_cost  # how much the next retry may send
     cdef bint is_flushing
     cdef readonly bint is_preparing  # whether the supervisor waits until the partition is ready
@@ -99,7 +99,8 @@ cdef class PublishLane:
     cdef int unlink(self, Part part) except -1
     cdef list queued_parts(self)
     cdef int send_up_to(self, FrameWriter writer, int64_t cost) except -1
-    cdef int requeue_from(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1
+    cdef int requeue_all(self, bytes error, bint may_be_stored) except -1
+    cdef int requeue_from(self, uint64_t first_attempt_id, bytes error, bint may_be_stored) except -1
     cdef int fail_all_queued(self, bytes error) except -1
     cdef int stall(self) except -1
     cdef int stop_successors(self, Part part, bytes error) except -1
@@ -111,8 +112,8 @@ cdef class LaneTable(FrameWriter):
     cdef public SharedBufferBudget budget
     cdef public uint64_t version
     cdef dict parts  # the unfinished ones as keys, the oldest first
-    cdef dict tickets  # the parts in flight
-    cdef uint64_t last_ticket, last_serial
+    cdef dict in_flight  # the parts that were sent, by attempt id
+    cdef uint64_t last_attempt_id, last_serial
     cdef readonly dict stalled  # the lanes that wait for `PublishLane.retry`, as keys
     cdef public bint is_watched  # whether the supervisor calls `expire` regularly
     cdef readonly ShareTable shares

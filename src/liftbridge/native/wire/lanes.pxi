@@ -6,7 +6,8 @@
 # cluster.
 #
 # Invariants:
-# - A lane sends its parts in order, and each names its predecessor, so the leader stores them in order (intake.pxi).
+# - A lane sends its parts in order, and each names its predecessor, so the leader stores them in order
+#   (part_receiver.pxi).
 # - A part that may be stored is resent only if it has producer numbers, and fails only with OUTCOME_UNKNOWN.
 # - Once a part has failed for a temporary reason, the later parts of its call in this lane are not sent any more.
 #
@@ -123,7 +124,7 @@ cdef class Part:
         if self.state == FINISHED:
             return 0
         if self.state in (SENT, RESENT):
-            del table.tickets[self.header.ticket]
+            del table.in_flight[self.header.attempt_id]
         if self.state != IN_NATS:
             self.lane.unlink(self)
         self.state = FINISHED
@@ -239,7 +240,7 @@ cdef class PublishLane:
         return self.stall() if self.writer is None else self.send_up_to(self.writer, ANY_COST)
 
     def retry(self, FrameWriter writer, int64_t max_cost=ANY_COST) -> None:
-        """Send some parts of a stalled lane, and more each time that the leader has not declined them."""
+        """Send some parts of a stalled lane, and more each time that the leader returns no retryable error."""
         cdef int64_t cost = min(self.retry_cost, max_cost)
         if writer is not None:
             self.retry_cost = min(4 * cost + FIRST_RETRY_COST, self.table.shares.max_cost // 2)
@@ -268,11 +269,11 @@ cdef class PublishLane:
                 break
             self.first_queued = part.next
             cost -= part.cost
-            self.table.last_ticket += 1
-            part.header.previous = 0 if part is self.first else self.last_ticket
-            part.header.ticket = self.last_ticket = self.table.last_ticket
+            self.table.last_attempt_id += 1
+            part.header.previous = 0 if part is self.first else self.last_attempt_id
+            part.header.attempt_id = self.last_attempt_id = self.table.last_attempt_id
             part.header.length = part.body.length
-            self.table.tickets[part.header.ticket] = part
+            self.table.in_flight[part.header.attempt_id] = part
             part.header.oldest_number = self.first.lane_number
             part.state = RESENT if part.state == REQUEUED else SENT
             if part.state == RESENT:
@@ -352,7 +353,7 @@ cdef class PublishLane:
     def rewind(self, str cause) -> None:
         """Resend the parts in flight, because their results will not come."""
         if self.first is not self.first_queued:
-            self.requeue_from(0, True, temporary_error(cause))
+            self.requeue_all(temporary_error(cause), may_be_stored=True)
 
     def fail_queued(self, str cause) -> None:
         """Fail the parts that wait to be sent, because no leader will take them."""
@@ -367,16 +368,19 @@ cdef class PublishLane:
             part.fail(error)
         return 0
 
-    cdef int requeue_from(self, uint64_t first_ticket, bint may_be_stored, bytes error) except -1:
+    cdef int requeue_all(self, bytes error, bint may_be_stored) except -1:
+        return self.requeue_from(0, error, may_be_stored)
+
+    cdef int requeue_from(self, uint64_t first_attempt_id, bytes error, bint may_be_stored) except -1:
         cdef Part part = self.last if self.first_queued is None else self.first_queued.previous
         cdef list parts = []
         self.requeues += 1
         self.last_error = error
         self.retry_cost = 0
-        while part is not None and part.header.ticket >= first_ticket:
+        while part is not None and part.header.attempt_id >= first_attempt_id:
             parts.append(part)
             self.first_queued = part
-            del self.table.tickets[part.header.ticket]
+            del self.table.in_flight[part.header.attempt_id]
             part.state = REQUEUED if may_be_stored or part.state == RESENT else QUEUED
             part = part.previous
         for part in reversed(parts):
@@ -413,12 +417,12 @@ cdef class PublishLane:
                 self.stop_successors(part, error)
             part.finish()
             return part.owner.on_finished()
-        if result.status == PART_DECLINED:
-            self.last_ticket = part.header.previous
-            return self.requeue_from(result.ticket, False, errors[0])
-        if result.status != PART_REFUSED:
-            return self.requeue_from(0, True, errors[0])
-        del self.table.tickets[result.ticket]
+        if result.status == PART_RETRYABLE_ERROR:
+            self.last_attempt_id = part.header.previous
+            return self.requeue_from(result.attempt_id, errors[0], may_be_stored=False)
+        if result.status != PART_PERMANENT_ERROR:
+            return self.requeue_all(errors[0], may_be_stored=True)
+        del self.table.in_flight[result.attempt_id]
         part.state = REQUEUED if part.state == RESENT else QUEUED
         return part.fail(errors[0])
 
@@ -430,7 +434,7 @@ cdef class LaneTable(FrameWriter):
     def __cinit__(self):
         self.supervisor = LaneSupervision()
         self.parts = {}
-        self.tickets = {}
+        self.in_flight = {}
         self.stalled = {}
         self.version = 1
         self.shares = ShareTable()
@@ -469,7 +473,7 @@ cdef class LaneTable(FrameWriter):
             self.add_result(result[0], <const MessageOutcome*> (result + 1), errors)
 
     cdef int add_result(self, ResultHeader header, const MessageOutcome* outcomes, errors) except -1:
-        cdef Part part = self.tickets.get(header.ticket)
+        cdef Part part = self.in_flight.get(header.attempt_id)
         return 0 if part is None else part.lane.on_result(part, &header, outcomes, errors)
 
     def expire(self, double timeout, bint spares_unary) -> None:

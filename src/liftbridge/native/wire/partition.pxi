@@ -59,7 +59,7 @@ cdef class PartitionSink(SubscriptionSink):
         mark: the result of `copy_mark` for this partition. NATS copies with this mark are skipped, because the
             partition has already stored them.
 
-    While `owner.admits()` is true, a `PartitionIntake` adds the messages of publish calls directly. Their results wait
+    While `owner.admits()` is true, a `PartAppender` adds the messages of publish calls directly. Their results wait
     in `parts` instead of the ack queues.
 
     If a JetStream publisher expects another stream, `is_answered_by` is called with that stream's name and the subject.

@@ -8,8 +8,8 @@ cdef enum:
 cdef enum:
     # ResultHeader.status. Unless it is PART_ANSWERED, the result has no outcomes, and its only error is the cause.
     PART_ANSWERED = 0
-    PART_REFUSED = 1  # nothing was stored, and resending would not help
-    PART_DECLINED = 2  # neither this part nor its successors were stored; resend them
+    PART_PERMANENT_ERROR = 1  # nothing was stored, and resending would not help
+    PART_RETRYABLE_ERROR = 2  # neither this part nor its successors were stored; resend them
     PART_INTERRUPTED = 3  # any of the lane's parts may be stored; resend them
 
 cdef uint64_t NO_NUMBER  # stands for the number of a message that expects no ack
@@ -17,8 +17,8 @@ cdef uint64_t NO_NUMBER  # stands for the number of a message that expects no ac
 cdef packed struct PartHeader:
     uint8_t stream_id[16]
     uint64_t sender  # a random id of the lane
-    uint64_t ticket  # identifies this attempt to send the part
-    uint64_t previous  # the ticket that the leader must have accepted last, or 0 if the lane has nothing in flight
+    uint64_t attempt_id  # identifies this attempt to send the part
+    uint64_t previous  # the attempt that the leader must have accepted last, or 0 if the lane has nothing in flight
     uint64_t producer
     uint64_t oldest_number  # with NUMBERED_BY_SERVER, the lowest one that may be resent
     uint32_t partition
@@ -41,7 +41,7 @@ cdef packed struct PartEntry:
     uint32_t length  # of the request that follows
 
 cdef packed struct ResultHeader:
-    uint64_t ticket
+    uint64_t attempt_id
     int64_t commit_time
     uint32_t status
     uint32_t count
@@ -69,7 +69,7 @@ cdef class FrameWriter:
     # `body` stays valid and unchanged for as long as `owner` exists.
     cdef int add_part(self, const PartHeader* header, const uint8_t* body, owner) except -1
     cdef int add_result(self, ResultHeader header, const MessageOutcome* outcomes, errors) except -1
-    cdef int add_failure(self, uint64_t ticket, uint32_t status, bytes error) except -1
+    cdef int add_failure(self, uint64_t attempt_id, uint32_t status, bytes error) except -1
 
     # Internal to this part:
     cdef int write(self, const void* data, size_t length) except -1

@@ -89,8 +89,8 @@ cdef class FrameWriter:
             self.write(<const char*> error, length)
         return self.flush_soon()
 
-    cdef int add_failure(self, uint64_t ticket, uint32_t status, bytes error) except -1:
-        return self.add_result(ResultHeader(ticket, 0, status, 0, 1), NULL, (error,))
+    cdef int add_failure(self, uint64_t attempt_id, uint32_t status, bytes error) except -1:
+        return self.add_result(ResultHeader(attempt_id, 0, status, 0, 1), NULL, (error,))
 
     cdef int write(self, const void* data, size_t length) except -1:
         if bytes_reserve(&self.data, length) < 0:

@@ -21,7 +21,7 @@ cdef class PendingParts:
     cdef list awaiting_sync, awaiting_commit
     cdef list awaiting_nats  # accepted, but not given to the sink yet
     cdef ReceivedPart current  # the part whose messages are being added to the sink
-    cdef dict last_tickets  # by sender
+    cdef dict last_attempt_ids  # by sender
     cdef size_t waiting  # the number of messages that wait for a sync or commit
     cdef public object confirm
 
@@ -32,7 +32,7 @@ cdef class PendingParts:
     cdef int refuse_from(self, int64_t offset, bytes error) except -1
     # Make the senders resend everything, because the outcome is unknown.
     cdef int interrupt(self, bytes error) except -1
-    # Fail the parts that wait for NATS, and decline the successors of all earlier parts.
+    # Fail the parts that wait for NATS, and make the successors of all earlier parts retry.
     cdef int break_chains(self, uint32_t status, bytes error) except -1
     cdef inline size_t memory(self) noexcept
 

@@ -29,14 +29,14 @@ cdef class ReceivedPart:
     cdef int fail(self, uint32_t status, bytes error) except -1:
         cdef FrameWriter results = self.results
         self.results = None
-        return results.add_failure(self.header.ticket, status, error)
+        return results.add_failure(self.header.attempt_id, status, error)
 
     cdef int answer(self) except -1:
         cdef FrameWriter results = self.results
         cdef object errors = () if self.errors is None else list(self.errors)
         self.results = None
         return results.add_result(
-            ResultHeader(self.header.ticket, self.commit_time, PART_ANSWERED, self.header.count, len(errors)),
+            ResultHeader(self.header.attempt_id, self.commit_time, PART_ANSWERED, self.header.count, len(errors)),
             self.outcomes, errors,
         )
 
@@ -72,7 +72,7 @@ cdef class PendingParts:
         self.awaiting_sync = []
         self.awaiting_commit = []
         self.awaiting_nats = []
-        self.last_tickets = {}
+        self.last_attempt_ids = {}
 
     cdef inline size_t memory(self) noexcept:
         cdef size_t parts = len(self.awaiting_sync) + len(self.awaiting_commit)
@@ -132,7 +132,7 @@ cdef class PendingParts:
                     part.refuse(index, error)
             self.current = part
             self.complete_current()
-        return self.break_chains(PART_DECLINED, error)
+        return self.break_chains(PART_RETRYABLE_ERROR, error)
 
     cdef int interrupt(self, bytes error) except -1:
         cdef ReceivedPart part
@@ -143,7 +143,7 @@ cdef class PendingParts:
         self.awaiting_sync = []
         self.awaiting_commit = []
         self.waiting = 0
-        self.break_chains(PART_DECLINED, error)
+        self.break_chains(PART_RETRYABLE_ERROR, error)
         for part in parts:
             part.fail(PART_INTERRUPTED, error)
         return 0
@@ -152,7 +152,7 @@ cdef class PendingParts:
         cdef ReceivedPart part
         cdef list parts = self.awaiting_nats
         self.awaiting_nats = []
-        self.last_tickets.clear()
+        self.last_attempt_ids.clear()
         for part in parts:
             part.fail(status, error)
         return 0

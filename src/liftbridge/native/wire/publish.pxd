@@ -37,10 +37,11 @@ cdef class PublishCall(InlineRequestHandler):
     cdef public bint inbox_checked  # set after handling ACK_INBOX_UNCHECKED
     cdef public bint lane_awaited  # set after handling LANE_NOT_EMPTY
     cdef CallStream subject_stream  # see `use_subject`
-    cdef CallStream found  # the last result of `find`
+    cdef CallStream last_stream  # the last result of `find`
+    cdef bytes denial  # the error, if `find` has returned None because `permit` denies the stream
     cdef StreamRoute sent  # the route of the last published message
     cdef uint64_t table_version
-    cdef dict unusable  # the results of `authorize` that are not routes
+    cdef dict unusable  # by stream name: the error of a denial, or None if there is no such stream
 
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1
 
@@ -48,13 +49,13 @@ cdef class PublishCall(InlineRequestHandler):
     cdef Py_ssize_t take(self, const uint8_t* data, size_t size, tuple failure, const char** problem) except -1
     cdef PublishWaitReason begin_request(self, int64_t cost) noexcept
     cdef int publish_batch(self, DecodedRequest* common, size_t count, tuple failure) except -1
-    cdef int publish(self, DecodedRequest* request, object found, tuple failure) except -1
+    cdef int publish(self, DecodedRequest* request, CallStream stream, tuple failure) except -1
     cdef int publish_valid(self, DecodedRequest* request, CallStream stream, tuple failure) except -1
     cdef list overtaken_parts(self, PublishLane lane)
     cdef int wait_or_fail(self, DecodedRequest* request, PublishWaitReason obstacle, tuple failure) except -1
     cdef int refuse_if_current(self, DecodedRequest* request, CallStream stream, bytes error, tuple failure) except -1
-    cdef object find(self, DecodedRequest* request)
-    cdef object authorize(self, bytes name)
+    cdef CallStream find(self, DecodedRequest* request)
+    cdef StreamRoute authorize(self, bytes name)
     cdef int refuse(self, DecodedRequest* request, bytes error, bint is_placed=*) except -1
     cdef int refuse_for_good(self, DecodedRequest* request, CallStream stream, bytes error) except -1
     cdef int flush(self) except -1

@@ -206,7 +206,7 @@ cdef class PublishCall(InlineRequestHandler):
         """Run `publish` for the remaining messages of a batch. If one has to wait, `common` gets its partition."""
         cdef DecodedRequest request
         cdef const uint8_t* p = common.start
-        cdef object found = self.find(common)
+        cdef CallStream stream = self.find(common)
         cdef PendingBatch batch = self.responses.batch
         cdef uint32_t index
         cdef int obstacle
@@ -222,7 +222,7 @@ cdef class PublishCall(InlineRequestHandler):
             p = next_message(common, p, index, &request)
             if index < batch.submitted:
                 continue
-            obstacle = self.publish(&request, found, None)
+            obstacle = self.publish(&request, stream, None)
             if obstacle != NO_OBSTACLE:
                 common.partition = request.partition
                 return obstacle
@@ -234,19 +234,19 @@ cdef class PublishCall(InlineRequestHandler):
 
     # -- the steps
 
-    cdef int publish(self, DecodedRequest* request, object found, tuple failure) except -1:
+    cdef int publish(self, DecodedRequest* request, CallStream stream, tuple failure) except -1:
         """Publish a request, or answer it with an error. Returns the `PublishWaitReason` if neither is possible yet.
 
-        `found` is the result of `find`.
+        `stream` is the result of `find`.
         """
         cdef StreamRoute route
         cdef bytes error
-        if found is None:
-            return self.refuse_if_current(request, None, NO_SUCH_STREAM, failure)
-        if not isinstance(found, CallStream):
+        if stream is None:
+            if self.denial is None:
+                return self.refuse_if_current(request, None, NO_SUCH_STREAM, failure)
             self.denied += 1
-            return self.refuse(request, found, False)
-        route = (<CallStream> found).route
+            return self.refuse(request, self.denial, False)
+        route = stream.route
         if not is_unary(self.kind):
             request.inbox_length = 0
         if numbering_of(request) == NUMBERED_PER_STREAM:
@@ -258,12 +258,12 @@ cdef class PublishCall(InlineRequestHandler):
         if route.internal and not self.is_internal:
             return self.refuse_if_current(request, None, ONLY_SERVERS, failure)
         if (error := check_request(request, self.kind == APPEND_CALL, route, self.table)) is not None:
-            return self.refuse_if_current(request, <CallStream> found, error, failure)
+            return self.refuse_if_current(request, stream, error, failure)
         if request.inbox_length and not self.inbox_checked:
             self.obstacle_detail = goes_through_nats(request, self.routing.lanes.lane_of(route, request.partition))
             return ACK_INBOX_UNCHECKED
         if self.upstream.is_open:
-            return self.publish_valid(request, <CallStream> found, failure)
+            return self.publish_valid(request, stream, failure)
         if self.upstream.closed_reason is None:
             return self.refuse(request, NO_NATS)
         return self.refuse(request, encode_error(ERROR_INTERNAL, b"PUBLISH_AGAIN", self.upstream.closed_reason))
@@ -357,43 +357,45 @@ cdef class PublishCall(InlineRequestHandler):
             self.routing.skip_number(request, stream, self.routing.lanes.lane_of(route, request.partition))
         return self.refuse(request, error)
 
-    cdef object find(self, DecodedRequest* request):
-        """Return the requested `CallStream`, None if there is no such stream, or the error of a denial."""
+    cdef CallStream find(self, DecodedRequest* request):
+        """Return the requested stream. None means that there is no such stream, unless `denial` is set."""
         cdef bytes name
-        cdef object found
+        cdef StreamRoute route
         if self.subject_stream is not None:
             return self.subject_stream
         if self.table_version != self.table.version:
             self.unusable.clear()
             self.table_version = self.table.version
-        elif self.found is not None:
-            name = self.found.route.name
+        elif self.last_stream is not None:
+            name = self.last_stream.route.name
             if bytes_equal(request.stream, request.stream_length, <const char*> name, len(name)):
-                return self.found
-        self.found = None
+                return self.last_stream
+        self.last_stream = None
+        self.denial = None
         name = request.stream[:request.stream_length]
-        found = self.table.routes.get(name) if self.permit is None else self.authorize(name)
-        if isinstance(found, StreamRoute):
-            found = self.found = self.responses.stream_of(found)
-        return found
+        route = self.table.routes.get(name) if self.permit is None else self.authorize(name)
+        if route is not None:
+            self.last_stream = self.responses.stream_of(route)
+        return self.last_stream
 
-    cdef object authorize(self, bytes name):
+    cdef StreamRoute authorize(self, bytes name):
         """Implement `find` for a restricted call. Denials are cached per call, so that each call is audited."""
         cdef dict permitted = self.permitted.current(self.table)
-        cdef object found = permitted.get(name)
-        if found is not None:
-            return found
+        cdef StreamRoute route = permitted.get(name)
+        if route is not None:
+            return route
         if name in self.unusable:
-            return self.unusable[name]
+            self.denial = self.unusable[name]
+            return None
         # Check the permission first. Otherwise clients without it could find out whether the stream exists.
         if (denial := self.permit(name)) is None:
-            found = self.table.routes.get(name)
+            route = self.table.routes.get(name)
         else:
-            found = encode_error(ERROR_PERMISSION_DENIED, denial[0].encode(), denial[1].encode())
-        if isinstance(found, StreamRoute):
-            permitted[name] = found
+            self.denial = encode_error(ERROR_PERMISSION_DENIED, denial[0].encode(), denial[1].encode())
+        if route is not None:
+            permitted[name] = route
         elif len(name) <= MAX_INBOX:
             if len(self.unusable) >= MAX_CACHED:
                 self.unusable.clear()
-            self.unusable[name] = found
-        return found
+            self.unusable[name] = self.denial
+        return route

@@ -9,7 +9,7 @@ cdef class QuotaMeter:
     cdef double now  # of the current batch, if `timed`
     cdef bint timed
     cdef unsigned paid  # one bit for each quota that has already been charged for the next message
-    cdef int64_t allowance[MAX_QUOTAS]
+    cdef int64_t slice_left[MAX_QUOTAS]  # the tokens that this batch may still take without queueing
     cdef readonly tuple due
 
     # Charge a message to all quotas. Returns False, and charges nothing, if one of them is exhausted.

@@ -78,7 +78,7 @@ cdef class QuotaMeter:
             quota = self.quotas[i]
             owner = stream if quota.of_streams else self.client
             amount = count if quota.counts_messages else size
-            if not self.paid >> i & 1 and self.allowance[i] < amount and quota.available_at(owner, self.now) < 0:
+            if not self.paid >> i & 1 and self.slice_left[i] < amount and quota.available_at(owner, self.now) < 0:
                 self.due = (quota, owner, amount)
                 return False
         for i in range(len(self.quotas)):
@@ -86,13 +86,13 @@ cdef class QuotaMeter:
             owner = stream if quota.of_streams else self.client
             amount = count if quota.counts_messages else size
             if self.paid >> i & 1:
-                self.allowance[i] = quota.slice
+                self.slice_left[i] = quota.slice
             else:
                 quota.charge_at(owner, amount, self.now)
-            self.allowance[i] -= amount
+            self.slice_left[i] -= amount
         self.paid = 0
         return True
 
     cdef void end_batch(self) noexcept:
         self.timed = False
-        memset(self.allowance, 0, sizeof(self.allowance))
+        memset(self.slice_left, 0, sizeof(self.slice_left))

@@ -31,7 +31,7 @@ cdef class StreamRoute:
         self.check_offsets = check_offsets
         self.internal = internal
         self.lanes = {}
-        self.intakes = {}
+        self.appenders = {}
         self.in_nats = set()
 
     def __dealloc__(self):
@@ -74,7 +74,7 @@ cdef class RouteTable:
         if before is not None and before.stream_id == route.stream_id:
             route.acked = before.acked
             route.lanes = before.lanes
-            route.intakes = before.intakes
+            route.appenders = before.appenders
             route.in_nats = before.in_nats
         self.remove(route.name)
         self.routes[route.name] = self.routes_by_id[route.stream_id] = route

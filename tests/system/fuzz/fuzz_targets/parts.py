@@ -75,7 +75,7 @@ def store(frame: bytes, *, commits: bool = True) -> bytes:
     if commits:
         leader.sink.release(end, end, 1)
     else:
-        leader.intake.close()
+        leader.appender.close()
     assert count in (None, len(results))
     assert not leader.sink.acks_wait
     return b"".join(results)

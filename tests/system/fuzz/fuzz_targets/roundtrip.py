@@ -145,7 +145,7 @@ class Leader(wire.LaneSupervision):
         self.lanes = router.lanes
         self.call = router.open(owner, routes, self.upstream, kind)
         copier = wire.PartitionCopier(copies, wire.CopyHolder(), wire.copy_mark(bytes(16), 0), 7)
-        self.intake = route.intakes[0] = wire.PartitionIntake(
+        self.appender = route.appenders[0] = wire.PartAppender(
             routes, self.sink, copier, lambda: False, lambda callback: callback(True)
         )
         self.receiver = wire.PartReceiver(routes, self.lanes)
@@ -168,7 +168,7 @@ class Leader(wire.LaneSupervision):
     def relay(self) -> None:
         """Do the work of NATS: confirm the copies, and deliver all that was sent."""
         self.copies.confirm(self.copies.size, self.copies.count)
-        self.intake.on_confirmation()
+        self.appender.on_confirmation()
         sent = self.upstream.take()
         while sent:
             line, _, rest = sent.partition(b"\r\n")

@@ -1,9 +1,9 @@
 """Registers the leaders that store messages directly, and knows which streams record a subject.
 
-A leader stores the messages of gRPC clients without the trip through NATS (`native/wire/intake.pxi`), and
-NATS gets copies (`nats_copies.py`). A copy carries a mark that identifies the partition, and every current or
-future leader of that partition drops it. This holds even if the message was lost in a leader change, because
-it may have been resent.
+A leader stores the messages of gRPC clients without the trip through NATS (`native/wire/part_receiver.pxi`),
+and NATS gets copies (`nats_copies.py`). A copy carries a mark that identifies the partition, and every
+current or future leader of that partition drops it. This holds even if the message was lost in a leader
+change, because it may have been resent.
 
 Tests: tests/system/server/test_server_direct.py, tests/system/clustering/test_direct_publishing.py.
 """
@@ -22,8 +22,8 @@ from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.native._wire import (
     CopyHolder,
     Part,
+    PartAppender,
     PartitionCopier,
-    PartitionIntake,
     PartitionSink,
     PlainNatsRoute,
     RouteTable,
@@ -114,32 +114,32 @@ class DirectPublishRegistry:
         partition_id: int,
         sink: PartitionSink,
         confirm: Callable[[Callable[[bool], None]], None],
-    ) -> PartitionIntake:
+    ) -> PartAppender:
         """Register a new leader. `confirm` tells a callback whether it still leads."""
         is_shared = partial(self._is_shared, stream.partition_subject(partition_id))
         mark = copy_mark(stream.stream_id.bytes, partition_id)
         copier = PartitionCopier(self.copies, self._holder, mark, secrets.randbits(64) | 1)
-        intake = PartitionIntake(self._routes, sink, copier, is_shared, confirm)
+        appender = PartAppender(self._routes, sink, copier, is_shared, confirm)
         route = self._routes.get(stream.name.encode())
         if route is not None and route.stream_id == stream.stream_id.bytes:
-            route.intakes[partition_id] = intake
-        return intake
+            route.appenders[partition_id] = appender
+        return appender
 
-    def remove(self, stream: StreamRecord, partition_id: int, intake: PartitionIntake) -> None:
+    def remove(self, stream: StreamRecord, partition_id: int, appender: PartAppender) -> None:
         """Unregister a replica that is no longer the leader."""
         route = self._routes.get(stream.name.encode())
-        if route is not None and route.intakes.get(partition_id) is intake:
-            del route.intakes[partition_id]
-        intake.close()
+        if route is not None and route.appenders.get(partition_id) is appender:
+            del route.appenders[partition_id]
+        appender.close()
 
     def refuse_subject(self, subject: str, cause: str) -> None:
         """Refuse the messages that are not stored yet and whose copies NATS has rejected on this subject."""
         for route in dict(self._routes_of(subject)):
             stream = self._streams[route.name.decode()]
-            for partition_id, intake in route.intakes.items():
+            for partition_id, appender in route.appenders.items():
                 # The plain copies of all partitions have the stream's subject.
                 if subject == stream.partition_subject(0 if route.plain else partition_id):
-                    intake.refuse_subject(cause)
+                    appender.refuse_subject(cause)
 
     def mark_in_nats(self, subject: str) -> None:
         """Keep later messages in lanes from overtaking one that was just published on a subject."""

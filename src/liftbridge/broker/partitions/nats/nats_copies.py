@@ -90,9 +90,9 @@ class NatsRepublishQueue(NatsRepublishBuffer):
         waiters = self.waiters
         self.waiters = {}
         with self._read_cycle:
-            for intake in waiters:
+            for appender in waiters:
                 with contained("nats_copies"):
-                    intake.on_confirmation()
+                    appender.on_confirmation()
         self._confirmed.set()
         self._confirmed = trio.Event()
 

@@ -1,7 +1,7 @@
 # The leader's end of the lanes: it stores their parts, and has them copied for NATS (copier.pxi).
 #
-# A part names its predecessor, and is declined unless that was the last one accepted from its lane. A partition
-# therefore stores a prefix of what a lane sends, whatever is lost or reordered on the way.
+# A part names its predecessor, and gets a retryable error unless that was the last one accepted from its lane. A
+# partition therefore stores a prefix of what a lane sends, whatever is lost or reordered on the way.
 #
 # A part is usually stored before NATS has its copies. It waits for their confirmation instead if another stream
 # records the subject, if NATS lags behind, or if NATS has not just accepted a copy of this subject and size.
@@ -58,21 +58,21 @@ cdef class PartReceiver(FrameWriter):
             (<const uint8_t*> header.stream_id)[:16] if owner is None else (<Part> owner).lane.route.stream_id
         )
         cdef StreamRoute route = self.table.routes_by_id.get(stream_id)
-        cdef PartitionIntake intake = None if route is None else route.intakes.get(header.partition)
-        if intake is not None and intake.admits():
-            if intake.sink.readonly or (self.space is not None and self.space.problem is not None):
+        cdef PartAppender appender = None if route is None else route.appenders.get(header.partition)
+        if appender is not None and appender.admits():
+            if appender.sink.readonly or (self.space is not None and self.space.problem is not None):
                 if cause := self.supervisor.postpone(stream_id, header.partition):
-                    return results.add_failure(header.ticket, PART_DECLINED, temporary_error(cause))
-            return intake.accept(route, header, body, owner, results)
+                    return results.add_failure(header.attempt_id, PART_RETRYABLE_ERROR, temporary_error(cause))
+            return appender.accept(route, header, body, owner, results)
         is_final, cause = self.supervisor.explain_missing_leader(stream_id, header.partition)
         if not is_final:
-            return results.add_failure(header.ticket, PART_DECLINED, temporary_error(cause))
+            return results.add_failure(header.attempt_id, PART_RETRYABLE_ERROR, temporary_error(cause))
         code, reason, text = error_of_ack(ACK_UNKNOWN, b"UNKNOWN", cause.encode())
-        return results.add_failure(header.ticket, PART_REFUSED, encode_error(code, reason, text))
+        return results.add_failure(header.attempt_id, PART_PERMANENT_ERROR, encode_error(code, reason, text))
 
 
 @cython.final
-cdef class PartitionIntake:
+cdef class PartAppender:
     """Stores the parts of one partition during one leadership.
 
     `is_shared` returns whether another stream records the partition's subject.
@@ -111,7 +111,7 @@ cdef class PartitionIntake:
         """Refuse the parts that wait for NATS, because it does not permit their subject."""
         self.copier.accepted_generation = 0
         self.copier.may_hold = False
-        self.pending.break_chains(PART_REFUSED, encode_error(ERROR_INTERNAL, b"INTERNAL", cause.encode()))
+        self.pending.break_chains(PART_PERMANENT_ERROR, encode_error(ERROR_INTERNAL, b"INTERNAL", cause.encode()))
 
     cdef int accept(
         self, StreamRoute route, const PartHeader* header, const uint8_t* body, owner, FrameWriter results,
@@ -124,18 +124,18 @@ cdef class PartitionIntake:
             self.table_version = self.table.version
             self.copier.use_route(route)
             self.has_other_recorders = self.is_shared()
-        if header.previous and self.pending.last_tickets.get(header.sender) != header.previous:
-            return part.fail(PART_DECLINED, PREDECESSOR_MISSING)
+        if header.previous and self.pending.last_attempt_ids.get(header.sender) != header.previous:
+            return part.fail(PART_RETRYABLE_ERROR, PREDECESSOR_MISSING)
         if self.is_misplaced(header, body):
-            return part.fail(PART_REFUSED, PARTITIONS_ADDED)
+            return part.fail(PART_PERMANENT_ERROR, PARTITIONS_ADDED)
         if route.is_copied:
             if self.copies.is_overdue() and self.copies.is_full():
-                return part.fail(PART_DECLINED, NATS_STALLED)
+                return part.fail(PART_RETRYABLE_ERROR, NATS_STALLED)
             self.copier.record_traffic(header, now)
             if self.has_other_recorders or not self.copier.hold(header, body, owner):
                 must_wait |= not self.may_store_first(header, body)
                 self.copier.send(part, body)
-        self.pending.last_tickets[header.sender] = header.ticket
+        self.pending.last_attempt_ids[header.sender] = header.attempt_id
         if not must_wait:
             return self.store(part, body, now, owner is not None and is_unary(<PublishCallKind> header.kind))
         part.body = body[:header.length]
@@ -172,7 +172,7 @@ cdef class PartitionIntake:
                 self.copies.notify_confirmation(self)
                 return
             if not self.admits() or self.is_misplaced(&part.header, part.body):
-                self.pending.break_chains(PART_DECLINED, NOT_ADMITTING)
+                self.pending.break_chains(PART_RETRYABLE_ERROR, NOT_ADMITTING)
                 return
             del self.pending.awaiting_nats[0]
             self.store(part, part.body, time.time_ns(), False)
