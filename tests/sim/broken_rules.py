@@ -361,8 +361,8 @@ def old_positions_count():
 def lost_positions_count():
     """What a follower once had counts for ever (W-R04)."""
 
-    @around(breakable_progress(), "stated")
-    def stated(original, self, fetch, end, durable, now):
+    @around(breakable_progress(), "record_fetch")
+    def record_fetch(original, self, fetch, end, durable, now):
         before = self.next_offset, self.synced_offset
         original(self, fetch, end, durable, now)
         self.next_offset, self.synced_offset = (

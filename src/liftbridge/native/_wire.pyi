@@ -247,6 +247,7 @@ class StoredBytesCounter:
     _stored: int
     _step: int
     def stored(self, size: int) -> None: ...
+    def look(self) -> None: ...
 
 class ReplicaProgress:
     stream: Any

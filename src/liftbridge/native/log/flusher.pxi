@@ -13,8 +13,7 @@ LATENCY_BOUNDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.
 
 
 cdef class FlushScheduler:
-    """The base of `GroupCommitFlusher`, which defines `_now`, `_wake_task`, `_begin_in_workers`,
-    `_begin_frame_in_worker` and `_record_unexpected_error`."""
+    """The base of `GroupCommitFlusher`."""
 
     cdef readonly object _read_cycle, progress, _write_ahead
     cdef readonly dict _requests  # the callbacks for each log, in order
@@ -51,18 +50,18 @@ cdef class FlushScheduler:
         error, after which the log accepts no more changes. `failed` also gets any unexpected exception of the sync or
         of `done`. An exception of `failed` ends the flusher.
         """
-        cdef double due = (<object> self)._now() + delay if delay > 0 else -INFINITY
+        cdef double due = self._now() + delay if delay > 0 else -INFINITY
         self._requests.setdefault(log, {})[done, failed] = None
         if due < self._due.get(log, INFINITY):
             self._due[log] = due
             if delay > 0 or not self._read_cycle.later(self._begin_what_is_due):
-                (<object> self)._wake_task()
+                self._wake_task()
 
     cpdef list _due_now(self):
         cdef list urgent = [log for log, due in self._due.items() if due == -INFINITY]
         if len(urgent) == len(self._due):
             return urgent[:MAX_FLUSHED_LOGS]
-        now = (<object> self)._now()
+        now = self._now()
         delayed = [log for log, due in self._due.items() if -INFINITY < due <= now]
         return urgent[:MAX_FLUSHED_LOGS] + delayed[:MAX_FLUSHED_LOGS]
 
@@ -74,11 +73,11 @@ cdef class FlushScheduler:
             if self._serving:
                 self._begin(self._due_now())
         except RuntimeError:  # no thread could be started; `run` retries and raises the error
-            (<object> self)._wake_task()
+            self._wake_task()
         except Exception as error:  # the read cycle would contain it, and these logs would never be synced
-            (<object> self)._record_unexpected_error(error)
+            self._record_unexpected_error(error)
         if self._due and not self._running:
-            (<object> self)._wake_task()  # `run` sleeps until the next request is due
+            self._wake_task()  # `run` sleeps until the next request is due
 
     cpdef _begin(self, list logs):
         """Start a flush while none is running. Raises RuntimeError if no worker thread can be started."""
@@ -100,7 +99,7 @@ cdef class FlushScheduler:
             self._poller.syncing = True
             self._running += 1
         if rest:
-            (<object> self)._begin_in_workers(rest)
+            self._begin_in_workers(rest)
 
     cdef list begin_frame(self, list logs, list small):
         """Begin a frame with the `small` tails among `logs`. Return the logs whose segments the flush has to sync."""
@@ -112,7 +111,7 @@ cdef class FlushScheduler:
             self._requests.setdefault(log, {})[ignore_sync, self._write_ahead.record_failure] = None
             self._due[log] = -INFINITY
         if self._thread is None:
-            (<object> self)._begin_frame_in_worker(ring, [log for log in small if entry_bytes(log)])
+            self._begin_frame_in_worker(ring, [log for log in small if entry_bytes(log)])
         else:
             self.frame_ring = ring
             self.in_frame = ring.begin_frame(small)
@@ -161,7 +160,7 @@ cdef class FlushScheduler:
                     else:
                         report_sync(result, done, failed)
         except BaseException as error:
-            (<object> self)._record_unexpected_error(error)
+            self._record_unexpected_error(error)
         if self._running:
             return
         self._flush_ended = now
@@ -171,6 +170,28 @@ cdef class FlushScheduler:
             self._flush_done = None
         if self._due:
             self._read_cycle.later(self._begin_what_is_due)
+
+    # -- for the subclass to define
+
+    def _now(self):
+        """Return the time on the clock of `_due`."""
+        raise NotImplementedError
+
+    def _wake_task(self):
+        """Wake the flusher's task."""
+        raise NotImplementedError
+
+    def _begin_in_workers(self, logs):
+        """Begin to sync the segments of these logs in worker threads."""
+        raise NotImplementedError
+
+    def _begin_frame_in_worker(self, ring, logs):
+        """Begin to sync these logs in a worker thread, with one frame of the write-ahead log."""
+        raise NotImplementedError
+
+    def _record_unexpected_error(self, error):
+        """Keep an exception of a sync or a callback for the flusher's task to raise."""
+        raise NotImplementedError
 
 
 def ignore_sync(_offset):

@@ -63,7 +63,7 @@ cdef class ActiveSegmentReader:
                     return read
             except CorruptBatchError:
                 pass  # the subclass locates the damage
-        return (<object> self)._read_frames(offset, limit, framing, max_bytes, nowait, only)
+        return self._read_frames(offset, limit, framing, max_bytes, nowait, only)
 
     def read_batches(self, offset, epoch, max_bytes=READ_BYTES, nowait=False):
         cdef LogSegment active = self._state.active
@@ -76,4 +76,14 @@ cdef class ActiveSegmentReader:
                     return read
             except CorruptBatchError:
                 pass
-        return (<object> self)._read_batches(offset, epoch, max_bytes, nowait)
+        return self._read_batches(offset, epoch, max_bytes, nowait)
+
+    # -- for the subclass to define
+
+    def _read_frames(self, offset, limit, framing, max_bytes, nowait, only):
+        """Do the work of `read_frames` for any segment."""
+        raise NotImplementedError
+
+    def _read_batches(self, offset, epoch, max_bytes, nowait):
+        """Do the work of `read_batches` for any segment."""
+        raise NotImplementedError

@@ -195,7 +195,7 @@ cdef class LiveReaderSet:
 
 
 cdef class CommitCallbacks:
-    """The base of `CommitWaiters` (broker/partitions/replica/commit_waiters.py), which defines `_wake_task`."""
+    """The base of `CommitWaiters` (broker/partitions/replica/commit_waiters.py)."""
 
     cdef readonly dict waiting
     cdef public LiveReaderSet readers
@@ -214,4 +214,10 @@ cdef class CommitCallbacks:
                 result = outcome.Value(None)
             except Exception as error:
                 result = outcome.Error(error)
-            (<object> self)._wake_task(task, result)
+            self._wake_task(task, result)
+
+    # -- for the subclass to define
+
+    def _wake_task(self, task, result):
+        """Remove a task from `waiting`, and reschedule it with the outcome `result`."""
+        raise NotImplementedError

@@ -5,7 +5,7 @@
 
 
 cdef class BatchReceiver:
-    """The base of `ReplicaFetcher`, which defines `_act`, `_reject`, `_copy_producers` and `_report_failed_append`."""
+    """The base of `ReplicaFetcher`."""
 
     cdef readonly object partition, _log, _deduplication, _listener, _server
     cdef readonly FollowerSteadyState machine
@@ -35,7 +35,7 @@ cdef class BatchReceiver:
         if isinstance(action, AppendBatchesAction):
             self.append(message, (<AppendBatchesAction> action).count, payload)
         elif action is not NOTHING or not isinstance(message, ReplicationDataMessage):
-            (<object> self)._act(action, message)
+            self._act(action, message)
         if not self._stopped:
             self.partition.advance(self.machine._high_watermark)
             if self._listener.standby is not None:
@@ -47,12 +47,12 @@ cdef class BatchReceiver:
         try:
             received = parse_batches(message.batches, payload)
         except ValueError as error:
-            (<object> self)._reject(str(error))
+            self._reject(str(error))
             return
         try:
             self._log.writer.append_batches(received, count)
         except (OSError, LogError) as error:
-            (<object> self)._report_failed_append(error)
+            self._report_failed_append(error)
             return
         finally:  # after an error, some of the batches may be in the log
             if self._listener.standby is not None and not self._stopped:
@@ -60,7 +60,7 @@ cdef class BatchReceiver:
         self._server.other_appends += 1
         self.machine.on_appended()
         if self._deduplication.unsaved_removals_end > self._asked_removals_end:
-            (<object> self)._copy_producers()
+            self._copy_producers()
         if not self.partition.acks_need_sync:
             self.report_progress()
         self.partition.request_sync(self._log)
@@ -73,6 +73,24 @@ cdef class BatchReceiver:
         cdef FetchPosition fetch = self.machine.changed_position()
         if fetch is not None and self.link is not None:
             self.link.send(self._linked, fetch)
+
+    # -- for the subclass to define
+
+    def _act(self, action, message):
+        """Carry out an action of `machine` other than an append."""
+        raise NotImplementedError
+
+    def _reject(self, reason):
+        """Handle batches that are invalid, and were not appended."""
+        raise NotImplementedError
+
+    def _report_failed_append(self, error):
+        """Handle an OSError or LogError of an append, after which some of the batches may be in the log."""
+        raise NotImplementedError
+
+    def _copy_producers(self):
+        """Ask the leader for the producers of the messages that it has removed."""
+        raise NotImplementedError
 
 
 cdef object parse_batches(tuple batches, bytes payload):

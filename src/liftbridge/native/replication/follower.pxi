@@ -24,7 +24,7 @@ NOTHING = NoAction()
 
 
 cdef class FollowerSteadyState:
-    """The base of `FollowerStateMachine`, which defines the `_handle_` methods and `_check_batch`."""
+    """The base of `FollowerStateMachine`."""
 
     cdef public str _broker
     cdef public int64_t epoch, leader_start, _broker_epoch, _high_watermark, _leader_committed
@@ -76,15 +76,15 @@ cdef class FollowerSteadyState:
         if self.damaged:
             return NOTHING
         if type(message) is FetchFencedResponse:
-            return (<object> self)._handle_fenced(message)
+            return self._handle_fenced(message)
         if message.leader_epoch != self.epoch or self.session == NO_SESSION or message.session != self.session:
             return NOTHING  # the session has ended
         if self._log.last_epoch > self.epoch:
-            return (<object> self)._handle_deposed_leader()
+            return self._handle_deposed_leader()
         self._answered = True
         if isinstance(message, ReplicationDataMessage):
             return self.handle_data(message)
-        return (<object> self)._handle_answer(message)
+        return self._handle_answer(message)
 
     cdef object handle_data(self, ReplicationDataMessage data):
         cdef int64_t end = self._log.next_offset, epoch = self._log.last_epoch, count = 0
@@ -94,7 +94,7 @@ cdef class FollowerSteadyState:
         for batch in data.batches:
             # A nonempty batch of this epoch that continues the log needs no further checks.
             if not (batch.first == end < batch.next_offset and epoch <= batch.epoch == self.epoch):
-                action = (<object> self)._check_batch(batch, end, epoch, may_repeat=count == 0)
+                action = self._check_batch(batch, end, epoch, may_repeat=count == 0)
                 if action is NOTHING:
                     continue
                 if action is not None:
@@ -117,3 +117,21 @@ cdef class FollowerSteadyState:
         """Raise the high watermark to the leader's, as far as the log reaches."""
         cdef int64_t last = self._log.next_offset - 1
         self._high_watermark = max(self._high_watermark, min(last, self._leader_committed))
+
+    # -- for the subclass to define
+
+    def _handle_fenced(self, message):
+        """Return the action for a `FetchFencedResponse` of any session."""
+        raise NotImplementedError
+
+    def _handle_deposed_leader(self):
+        """Return the action for a message of a leader whose epoch is older than the end of this log."""
+        raise NotImplementedError
+
+    def _handle_answer(self, message):
+        """Return the action for any other response to a fetch position of the current session."""
+        raise NotImplementedError
+
+    def _check_batch(self, batch, end, epoch, *, may_repeat):
+        """Return None if a batch may follow a log that ends at `end` in `epoch`, NOTHING to skip it, or an action."""
+        raise NotImplementedError

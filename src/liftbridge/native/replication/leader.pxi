@@ -5,7 +5,7 @@
 
 
 cdef class LeaderSteadyState:
-    """The base of `LeaderStateMachine`, which defines `_add_follower`, `_refusal` and `followed_at`."""
+    """The base of `LeaderStateMachine`."""
 
     cdef public str broker
     cdef public int64_t epoch, epoch_start, high_watermark
@@ -27,13 +27,13 @@ cdef class LeaderSteadyState:
         if (fence := self.fence(fetch)) is not None:
             return FetchFencedResponse(self.epoch, fetch.session, fence)
         if (progress := self.followers.get(fetch.broker)) is None:
-            progress = (<object> self)._add_follower(fetch.broker)
+            progress = self._add_follower(fetch.broker)
         if progress.outdated(fetch):
             return FetchFencedResponse(self.epoch, fetch.session, FenceReason.OLD_SESSION)
-        if not self.ends_in_this_epoch(fetch) and (refusal := (<object> self)._refusal(fetch, progress)) is not None:
+        if not self.ends_in_this_epoch(fetch) and (refusal := self._refusal(fetch, progress)) is not None:
             progress.record_divergence(fetch, now)
             return refusal
-        progress.stated(fetch, self._end(), self._durable, now)
+        progress.record_fetch(fetch, self._end(), self._durable, now)
         return FetchAcceptedResponse(self.epoch, fetch.session, self.commit())
 
     cdef object fence(self, FetchPosition fetch):
@@ -118,4 +118,18 @@ cdef class LeaderSteadyState:
         """Whether the lease is valid, so that the leader may send acks without consulting other brokers."""
         if self.retired:
             return False
-        return now < lease.until or lease.is_valid(now, (<object> self).followed_at(self.isr.successors))
+        return now < lease.until or lease.is_valid(now, self.followed_at(self.isr.successors))
+
+    # -- for the subclass to define
+
+    def _add_follower(self, broker):
+        """Return the new `FollowerProgress` of a replica that fetches for the first time."""
+        raise NotImplementedError
+
+    def _refusal(self, fetch, progress):
+        """Compare a follower's log with this one. Return None if it may continue, and otherwise the response."""
+        raise NotImplementedError
+
+    def followed_at(self, brokers):
+        """Return the latest time at which each broker is known to have followed this leader."""
+        raise NotImplementedError

@@ -52,7 +52,7 @@ cdef class FollowerProgress:
             return not self.renewed(fetch)
         return self.verified and fetch.next_offset < self.next_offset
 
-    cdef void record_fetch(self, FetchPosition fetch, double now) noexcept:
+    cdef void record_contact(self, FetchPosition fetch, double now) noexcept:
         self.broker_epoch = fetch.broker_epoch
         self.session = fetch.session
         self.last_fetch = now
@@ -60,17 +60,17 @@ cdef class FollowerProgress:
 
     cdef void record_divergence(self, FetchPosition fetch, double now) noexcept:
         """Record that the follower's log diverges from the leader's, and mark its position as unverified."""
-        self.record_fetch(fetch, now)
+        self.record_contact(fetch, now)
         self.verified = False
         self.mark_offset = NO_MARK
 
-    cpdef stated(self, FetchPosition fetch, int64_t end, bint durable, double now):
+    cpdef record_fetch(self, FetchPosition fetch, int64_t end, bint durable, double now):
         """Record a fetch position that matches the leader's log, which ends at `end`."""
         if not self.verified or self.renewed(fetch):
             self.sent_offset = fetch.next_offset
             self.sent_epoch = fetch.last_epoch
             self.mark_offset = NO_MARK
-        self.record_fetch(fetch, now)
+        self.record_contact(fetch, now)
         self.verified = True
         self.next_offset = fetch.next_offset
         self.synced_offset = min(fetch.synced_offset, fetch.next_offset)

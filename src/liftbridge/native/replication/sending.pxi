@@ -10,7 +10,8 @@
 
 cdef enum:
     MAX_INLINE_TURNS = 512  # the link's task continues with further partitions, after other tasks have run
-    NOT_SENT = -2
+    NEEDS_TASK = -2  # in place of a size: only the link's task can send these batches
+    NO_WATERMARK_SENT = -2  # lower than the high watermark of an empty log
 
 
 cdef class FollowerSessions
@@ -51,14 +52,17 @@ cdef class SendCycle:
                     del due[sender]
         finally:  # also after an exception, which must not stall the other links
             for sender in due:
-                (<object> sender).wake_task()
+                sender.wake_task()
+
+    # -- for the subclass to define
+
+    def check_isr(self, followers):
+        """Check soon whether the ISR has to change for a partition's `FollowerSessions`."""
+        raise NotImplementedError
 
 
 cdef class BatchSender:
-    """Sends the batches of all partitions on one link. The base of `FollowerLink`.
-
-    The subclass defines `wake_task`, `is_catch_up_due`, `on_first_fetch` and `on_forgotten`.
-    """
+    """Sends the batches of all partitions on one link. The base of `FollowerLink`."""
 
     cdef readonly LeaderLinkEnd link
     cdef readonly SendCycle _led
@@ -76,11 +80,11 @@ cdef class BatchSender:
     def on_fetch(self, LinkedPartition partition, FetchPosition fetch) -> None:
         cdef FetchSession session = partition.receiver
         if session is None or fetch.leader_epoch > session.followers.machine.epoch:
-            (<object> self).on_first_fetch(partition, fetch)
+            self.on_first_fetch(partition, fetch)
         else:
             session.followers.on_fetch(self, partition, fetch)
-        if self.held_back and (<object> self).is_catch_up_due():
-            (<object> self).wake_task()
+        if self.held_back and self.is_catch_up_due():
+            self.wake_task()
 
     cpdef on_room(self):
         """Send the queued partitions, if possible: at the end of the read cycle, or else from the link's task."""
@@ -88,7 +92,7 @@ cdef class BatchSender:
             if self._led.due or self._led.read_cycle.before_end(self._led.send_due):
                 self._led.due[self] = None
             else:
-                (<object> self).wake_task()
+                self.wake_task()
 
     cdef delay_watermark(self, LinkedPartition partition):
         """Send a partition's high watermark with the next batches, or as soon as the poller is idle."""
@@ -125,17 +129,32 @@ cdef class BatchSender:
                 turns.remove(partition)
                 continue
             sent = session.followers.send_at_once(session, size, reads)
-            if sent == NOT_SENT:
+            if sent == NEEDS_TASK:
                 return partition, size
             turns.sent(partition, sent, session.followers.has_more(session))
         return None
 
+    # -- for the subclass to define
+
+    def wake_task(self):
+        """Wake the link's task, and clear `task_sleeps`."""
+        raise NotImplementedError
+
+    def is_catch_up_due(self):
+        """Return whether the partitions in `held_back` may send again."""
+        raise NotImplementedError
+
+    def on_first_fetch(self, partition, fetch):
+        """Handle a fetch position for which this link has no session in that leader epoch."""
+        raise NotImplementedError
+
+    def on_forgotten(self, partition):
+        """Handle the end of a partition on this link. `LeaderLinkEnd` calls this."""
+        raise NotImplementedError
+
 
 cdef class FollowerSessions:
-    """The fetch sessions of one partition in one leader epoch. The base of `PartitionFollowerTracker`.
-
-    The subclass defines `record_live_links`.
-    """
+    """The fetch sessions of one partition in one leader epoch. The base of `PartitionFollowerTracker`."""
 
     cdef readonly SendCycle _led
     cdef readonly LeaderSteadyState machine
@@ -171,19 +190,19 @@ cdef class FollowerSessions:
         return progress if progress is not None and progress.session == session.number else None
 
     cdef int64_t send_at_once(self, FetchSession session, int64_t size, dict reads) except -1:
-        """Send about `size` bytes of batches and return their size, or NOT_SENT if the link's task has to do that."""
+        """Send about `size` bytes of batches and return their size, or NEEDS_TASK."""
         cdef FollowerProgress progress = self.sendable(session)
         if progress is None:
             return 0
         if session.sender.link.broker not in self.machine.isr.committed:
-            return NOT_SENT  # a replica that is out of sync is throttled
+            return NEEDS_TASK  # a replica that is out of sync is throttled
         place = self, progress.sent_offset, progress.sent_epoch, size
         try:
             if (read := reads.get(place)) is None:
                 read = reads[place] = self._reader.read_batches(progress.sent_offset, progress.sent_epoch, size, True)
             return self.send_batches(session, read[0], read[1])
         except (OSError, LogError):
-            return NOT_SENT  # the task repeats the read and handles the error
+            return NEEDS_TASK  # the task repeats the read and handles the error
         except Exception as error:
             self.partition.contain("replication", error)
             return 0
@@ -213,7 +232,7 @@ cdef class FollowerSessions:
         if now >= self._led.lease.until:
             # The lease from the controller has expired. Acks are still safe if every replica that could be elected has
             # recently followed this leader, so refresh when each follower was last seen.
-            (<object> self).record_live_links()
+            self.record_live_links()
             if self.partition.role.acks_wait:
                 self._led._awaiting_lease[self] = None
         return self.machine.acks(self._led.lease, now)
@@ -247,7 +266,7 @@ cdef class FollowerSessions:
                 sender.link.turns.offer(partition)
                 sender.on_room()
             if begins or fetch.broker not in self.machine.isr.committed:
-                (<object> self._led).check_isr(self)
+                self._led.check_isr(self)
             self._moved(before, now)
 
     cdef begin_session(self, BatchSender sender, LinkedPartition partition, int64_t number):
@@ -257,7 +276,7 @@ cdef class FollowerSessions:
         session.sender = sender
         session.partition = partition
         session.number = number
-        session.sent_high_watermark = NOT_SENT
+        session.sent_high_watermark = NO_WATERMARK_SENT
         self._sessions[sender] = partition.receiver = session
 
     cpdef FetchSession end_session(self, BatchSender sender):
@@ -276,3 +295,9 @@ cdef class FollowerSessions:
         role = self.partition.role
         if self.machine.high_watermark > self.partition.high_watermark or (lacks_lease and role.acks_wait):
             role.advanced()
+
+    # -- for the subclass to define
+
+    def record_live_links(self):
+        """Tell `machine` until when each follower is known to have followed, according to its link."""
+        raise NotImplementedError

@@ -133,13 +133,19 @@ cdef class DurationHistogram:
 
 
 cdef class StoredBytesCounter:
-    """The base of `DiskSpaceMonitor` (broker/datadir/free_space.py), whose `look` resets the count."""
+    """The base of `DiskSpaceMonitor` (broker/datadir/free_space.py)."""
 
     cpdef stored(self, int64_t size):
         """Count `size` newly stored bytes, and check the free space after every `_step` bytes."""
         self._stored += size
         if self._stored >= self._step > 0:
-            (<object> self).look()
+            self.look()
+
+    # -- for the subclass to define
+
+    def look(self):
+        """Check the free space, and reset `_stored`."""
+        raise NotImplementedError
 
 
 cdef class ReplicaProgress:
