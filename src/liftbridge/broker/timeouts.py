@@ -46,17 +46,17 @@ class FailureDetectionTimeouts:
         return self.session / 3
 
     @property
-    def handover_response(self) -> float:
+    def transfer_response(self) -> float:
         """How long a new partition leader waits for the old one to return the messages that it buffered."""
         return self.session / 3
 
     @property
-    def handover_start(self) -> float:
+    def transfer_start(self) -> float:
         """How long a leadership transfer blocks publishers while waiting for the new leader to take over."""
         return self.session * 2 / 3
 
     @property
-    def handover_expiry(self) -> float:
+    def transfer_expiry(self) -> float:
         """How long the old leader buffers messages for the new one, which can be slow to open its logs."""
         return self.session * 10 / 3
 

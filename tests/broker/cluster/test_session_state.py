@@ -19,14 +19,14 @@ from liftbridge.broker.cluster.session_state import SessionEvent, SessionState
         ("stop_heartbeats accept_leaderships", None, False),
         ("stop_heartbeats resume_heartbeats", {"yielding"}, False),
         ("stop_heartbeats resume_heartbeats accept_leaderships", set(), True),
-        ("begin_handover", {"yielding"}, True),
-        ("begin_handover leave", {"yielding", "leaving"}, True),
+        ("begin_transfers", {"yielding"}, True),
+        ("begin_transfers leave", {"yielding", "leaving"}, True),
         # A shutdown does not hide a fault, and a recovery does not cancel a shutdown.
-        ("decline_leaderships begin_handover", {"yielding"}, False),
-        ("stop_heartbeats begin_handover", None, False),
-        ("stop_heartbeats begin_handover leave", None, False),
-        ("decline_leaderships begin_handover accept_leaderships", {"yielding"}, True),
-        ("begin_handover leave stop_heartbeats resume_heartbeats", {"yielding", "leaving"}, False),
+        ("decline_leaderships begin_transfers", {"yielding"}, False),
+        ("stop_heartbeats begin_transfers", None, False),
+        ("stop_heartbeats begin_transfers leave", None, False),
+        ("decline_leaderships begin_transfers accept_leaderships", {"yielding"}, True),
+        ("begin_transfers leave stop_heartbeats resume_heartbeats", {"yielding", "leaving"}, False),
     ],
 )
 def test_heartbeat_after_events(events, heartbeat, is_fit):

@@ -17,7 +17,7 @@ from liftbridge._log import BatchBuilder
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.replication import held_messages as succession
-from liftbridge.broker.replication.held_messages import JOIN, TAKE, EndedLeadership, LeaderHandoverBuffer
+from liftbridge.broker.replication.held_messages import JOIN, TAKE, EndedLeadership, HeldMessageBuffer
 from liftbridge.broker.requests import RequestRouter
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.operation_format import OperationError
@@ -35,7 +35,7 @@ class Broker:
     def __init__(self, controller, connection):
         self.connection = connection
         self.requests = RequestRouter("own", self._send, lambda: ["old", "new"], None)
-        self.succession = LeaderHandoverBuffer(
+        self.succession = HeldMessageBuffer(
             controller, connection, connection, self.requests, FailureDetectionTimeouts(60), lambda *_: True
         )
         self.other = None

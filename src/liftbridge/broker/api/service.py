@@ -37,7 +37,7 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.authorizer import identity_of
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.cluster.shutdown import hand_over_leaderships
+from liftbridge.broker.cluster.shutdown import transfer_leaderships
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerifier
@@ -227,7 +227,7 @@ class ApiService(BaseServerService):
         if self._queues is not None:
             await self._queues.stop()
         with self._services[FitnessService].until_cut_off:
-            await hand_over_leaderships(
+            await transfer_leaderships(
                 self._cluster_service.cluster,
                 self._partitions.transfer.transfer_all,
                 self._partitions.readiness.wait,

@@ -53,7 +53,7 @@ class ClusterService(BaseServerService):
             connections.streams,
             connections.streams.inboxes,
             connections.gaps,
-            cluster.timeouts.handover_response,
+            cluster.timeouts.transfer_response,
         )
         self._spreader = NatsSpreader(cluster, (connections.streams, connections.acks, connections.publishes))
 

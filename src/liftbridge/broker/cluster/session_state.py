@@ -5,7 +5,7 @@ in any phase. The heartbeats are:
 
                     FIT         UNFIT       STUCK
     RUNNING         plain       yielding    none
-    HANDING_OVER    yielding    yielding    none
+    TRANSFERRING    yielding    yielding    none
     LEAVING         leaving     leaving     none
 
 The controller avoids giving leaderships to a yielding server. A leaving server also yields, and is drained
@@ -23,7 +23,7 @@ from enum import Enum, auto
 
 class ShutdownPhase(Enum):
     RUNNING = auto()
-    HANDING_OVER = auto()  # the server transfers its partitions itself
+    TRANSFERRING = auto()  # the server transfers its partitions itself
     LEAVING = auto()  # it has asked the controller to move the rest
 
 
@@ -34,7 +34,7 @@ class Fitness(Enum):
 
 
 class SessionEvent(Enum):
-    BEGIN_HANDOVER = auto()
+    BEGIN_TRANSFERS = auto()
     LEAVE = auto()
     DECLINE_LEADERSHIPS = auto()
     ACCEPT_LEADERSHIPS = auto()
@@ -44,8 +44,8 @@ class SessionEvent(Enum):
 
 # An event changes nothing in a state that its row does not list.
 _TRANSITIONS: Mapping[SessionEvent, Mapping[Enum, Enum]] = {
-    SessionEvent.BEGIN_HANDOVER: {ShutdownPhase.RUNNING: ShutdownPhase.HANDING_OVER},
-    SessionEvent.LEAVE: {ShutdownPhase.HANDING_OVER: ShutdownPhase.LEAVING},
+    SessionEvent.BEGIN_TRANSFERS: {ShutdownPhase.RUNNING: ShutdownPhase.TRANSFERRING},
+    SessionEvent.LEAVE: {ShutdownPhase.TRANSFERRING: ShutdownPhase.LEAVING},
     SessionEvent.DECLINE_LEADERSHIPS: {Fitness.FIT: Fitness.UNFIT},
     SessionEvent.ACCEPT_LEADERSHIPS: {Fitness.UNFIT: Fitness.FIT},
     SessionEvent.STOP_HEARTBEATS: {Fitness.FIT: Fitness.STUCK, Fitness.UNFIT: Fitness.STUCK},

@@ -76,7 +76,7 @@ PROOF_POLL_INTERVAL = 0.05
 STALLED_PER_HEARTBEAT = 1024
 
 Positions = Callable[[Collection[PartitionKey]], Mapping[PartitionKey, LogEndPosition]]
-# Asks the current leaders to hand over their partitions. Raises MetadataError.
+# Asks the current leaders to transfer their partitions. Raises MetadataError.
 TransferLeaders = Callable[[ChangeLeadersOperation], Awaitable[None]]
 
 

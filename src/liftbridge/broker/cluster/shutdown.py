@@ -21,7 +21,7 @@ from liftbridge.core.metadata.model import StreamRecord
 TRANSFER_TIMEOUT = 5.0
 
 
-async def hand_over_leaderships(
+async def transfer_leaderships(
     cluster: ClusterMember,
     transfer_all: Callable[[], Awaitable[None]],
     wait_ready: Callable[[StreamRecord, Sequence[int]], Awaitable[object]],
@@ -35,7 +35,7 @@ async def hand_over_leaderships(
     controller = cluster.controller
     if not cluster.other_live_brokers() or cluster.removal.reason:
         return
-    cluster.sessions.transition(SessionEvent.BEGIN_HANDOVER)
+    cluster.sessions.transition(SessionEvent.BEGIN_TRANSFERS)
     with trio.move_on_after(TRANSFER_TIMEOUT):
         await transfer_all()
     remaining = [

@@ -5,7 +5,7 @@
 
 - `replica`: the state, the log and the roles of one replica.
 - `nats`: how messages arrive from NATS, and how they are published there.
-- `handover`: how a leadership moves without a loss of messages.
+- `leadership`: how a leadership moves without a loss of messages.
 - `reading`: subscriptions, and reads of keys.
 - `maintenance`: retention, compaction, expiry, erasure and the scrub.
 

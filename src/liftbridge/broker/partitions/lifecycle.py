@@ -32,8 +32,8 @@ import trio
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds_until_idle
-from liftbridge.broker.partitions.handover.standby_coordinator import StandbyCoordinator
-from liftbridge.broker.partitions.handover.takeover import Takeover
+from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.leadership.takeover import Takeover
 from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
 from liftbridge.broker.partitions.maintenance.eraser import LogEraser
 from liftbridge.broker.partitions.maintenance.key_expiry import KeyExpirer

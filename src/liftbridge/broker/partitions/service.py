@@ -26,9 +26,9 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
-from liftbridge.broker.partitions.handover.leadership_transfer import LeadershipTransfer
-from liftbridge.broker.partitions.handover.standby_coordinator import StandbyCoordinator
-from liftbridge.broker.partitions.handover.successor_choice import SuccessorChooser
+from liftbridge.broker.partitions.leadership.leadership_transfer import LeadershipTransfer
+from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
 from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
 from liftbridge.broker.partitions.maintenance.commit_recorder import CommitRecorder
 from liftbridge.broker.partitions.maintenance.deletion_agreement import DeletionCoordinator

@@ -46,7 +46,7 @@ from liftbridge.broker.datadir.reserve import write_with_reserve
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
-from liftbridge.broker.partitions.handover.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
 from liftbridge.broker.partitions.local_stream import LocalStream
 from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner

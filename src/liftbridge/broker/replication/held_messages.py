@@ -118,7 +118,7 @@ class _HeldPartitionMessages:
         self.messages += self.leadership.sink.take_held()
 
 
-class LeaderHandoverBuffer:
+class HeldMessageBuffer:
     """Buffers NATS messages during a leader change, and transfers them from the old to the new leader.
 
     Arguments:
@@ -156,7 +156,7 @@ class LeaderHandoverBuffer:
         """Whether this broker holds messages for a successor."""
         return bool(self._held)
 
-    def can_hand_over(self, broker: str) -> bool:
+    def can_pass_on(self, broker: str) -> bool:
         """Whether a broker is alive and unimpaired, so that messages can be exchanged with it."""
         brokers = self._controller.state.registry
         return brokers.alive(broker) and not brokers.impairment(broker)
@@ -185,7 +185,7 @@ class LeaderHandoverBuffer:
         successor = self._controller.state.brokers.get(leadership.successor)
         if successor is None or successor.feature_level >= STANDBY_LEVEL:
             leadership = replace(leadership, record_loss=None)
-        expiry = trio.current_time() + self.timeouts.handover_expiry
+        expiry = trio.current_time() + self.timeouts.transfer_expiry
         interruptions = self._ingest.interruptions if self._ingest.is_intact else None
         self._held[key] = _HeldPartitionMessages(leadership, leadership.sids, expiry, interruptions)
         self._wakeup.set()
@@ -203,7 +203,7 @@ class LeaderHandoverBuffer:
 
     async def wait_all_taken(self) -> None:
         """Wait a limited time for the new leaders to fetch all held messages. Called during shutdown."""
-        with trio.move_on_after(self.timeouts.handover_start):
+        with trio.move_on_after(self.timeouts.transfer_start):
             await self.taken(self._held)
 
     async def finish(self, key: PartitionKey) -> None:
@@ -317,7 +317,7 @@ class LeaderHandoverBuffer:
                 interrupted=not self._ingest.is_intact or self._ingest.interruptions != held.interruptions,
                 unreported_gap=encode_gap(held.leadership.unreported),
                 next_offset=held.leadership.next_offset,
-                unordered=self._ingest.has_migrated_within(self.timeouts.handover_start),
+                unordered=self._ingest.has_migrated_within(self.timeouts.transfer_start),
             )
             self._report_loss(held.leadership, left)  # first, or it reads `nats_cluster` as the peer's
             left.nats_cluster = self._ingest.cluster_name
@@ -364,7 +364,7 @@ class LeaderHandoverBuffer:
         )
         keys.clear()
         with trio.CancelScope(shield=True):  # all callers of the batch need this answer
-            answer = await self._requests.ask(broker, kind, question, self.timeouts.handover_response)
+            answer = await self._requests.ask(broker, kind, question, self.timeouts.transfer_response)
         if isinstance(answer, NoResponse):
             count = len(question.partitions)
             logger.warning("%s does not send the held messages of %d partitions: %s", broker, count, answer)

@@ -12,7 +12,7 @@ from functools import partial
 
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
+from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.replication.producer_transfer import SAVED_PRODUCERS, answer_producers, ask_producers
 from liftbridge.broker.replication.range_comparison import ReplicaRangeComparator, Spend
 from liftbridge.broker.replication.range_transfer import READ_RANGE, LogRepairRequestHandler
@@ -48,7 +48,7 @@ class ReplicationService(BaseServerService):
             max_idle=config.replica_max_idle_wait / 1e9,
             fill_rate=config.replica_fill_max_rate,
         )
-        self.held_messages = LeaderHandoverBuffer(
+        self.held_messages = HeldMessageBuffer(
             cluster_service.controller,
             connections.streams,
             connections.acks,

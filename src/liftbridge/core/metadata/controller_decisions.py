@@ -552,7 +552,7 @@ class ControllerDecisionMaker:
             if leader:
                 leader_counts[leader] += 1
                 yield LeaderChange(stream.stream_id, partition.id, partition.epoch, leader, mode)
-        yield from self._handover_changes(ranker, leader_counts, now)
+        yield from self._transfer_changes(ranker, leader_counts, now)
         if self._rebalance_leaders:
             yield from self._rebalance_changes(now)
 
@@ -633,7 +633,7 @@ class ControllerDecisionMaker:
             _longest_log(intact or fit) if waited >= delay * self._session_timeout else ""
         ), ElectionMode.UNCLEAN
 
-    def _handover_changes(
+    def _transfer_changes(
         self, ranker: LeaderCandidateRanker, leader_counts: dict[str, int], now: float
     ) -> Iterator[LeaderChange]:
         """Replace leaders that are stopping, drained, being removed, or about to lose their replica.

@@ -8,7 +8,7 @@
 # A new leader also matches its messages with another server's copies. Awaited ones are equal only if their ack inboxes
 # are, which records lack, so they are identified by the whole delivery. Settings and other streams can change the kind
 # of a message between its two copies, and `take_match` therefore looks for both identities. A record in the log never
-# cancels an awaited message; the takeover waits for the messages in flight instead (handover/takeover.py).
+# cancels an awaited message; the takeover waits for the messages in flight instead (leadership/takeover.py).
 #
 # A message is *doubtful* if an equal one may be stored although no record has cancelled it, because listening began in
 # the middle of the traffic. Doubt passes to each equal message that arrives while a doubtful one is unmatched.

@@ -1,7 +1,7 @@
 """The intake of a replica: the one owner of its NATS subscriptions, its standby and its open gap.
 
 `core/replication/intake.py` has the states and their transitions. The replica and its roles report what
-happens to them, and `broker/partitions/handover` drives the steps that involve other servers.
+happens to them, and `broker/partitions/leadership` drives the steps that involve other servers.
 
 Invariants:
 - Only `_transition` changes the state, and only `_configure_sink` tells the sink what to do with messages.
@@ -525,18 +525,18 @@ class NatsIntake:
         if self.state in LEADING and not self.replica.services.ingest.connection.is_intact:
             self.begin_gap(self._stored_until(), _LOST_NATS)
 
-    def started(self, handed_over: bytes, *, is_whole: bool) -> None:
+    def started(self, inherited: bytes, *, is_whole: bool) -> None:
         """Store the old leader's held messages, and then our own. `is_whole` means that it missed none."""
         if self.state is IntakeState.MERGING and self.standby is not None:
             self._transition(IntakeEvent.STARTED)
-            if handed_over:
+            if inherited:
                 self.standby.prepare_replay()
-                self.cancel_held(handed_over)
-                self.store_recovered(self.standby.take_older(is_whole=is_whole) + handed_over)
+                self.cancel_held(inherited)
+                self.store_recovered(self.standby.take_older(is_whole=is_whole) + inherited)
         elif self.has_listeners:  # only a listener knows the order across the two leaders
-            self._transition(IntakeEvent.STARTED, IntakeEvent.FALL_BEHIND, before_queued=handed_over)
+            self._transition(IntakeEvent.STARTED, IntakeEvent.FALL_BEHIND, before_queued=inherited)
         else:
-            self._transition(IntakeEvent.STARTED, before_queued=handed_over)
+            self._transition(IntakeEvent.STARTED, before_queued=inherited)
 
     async def wait_subscribed(self) -> None:
         """Wait until NATS has processed a leader's subscriptions to the partition's current subjects."""
@@ -645,10 +645,10 @@ class NatsIntake:
         self._transition(IntakeEvent.RESUME)
 
     @property
-    def can_hand_over(self) -> bool:
+    def can_detach(self) -> bool:
         return self.state in (IntakeState.STORING, IntakeState.TRANSFERRING) and self.is_subscribed
 
-    def hand_over(self) -> EndedLeadership:
+    def detach(self) -> EndedLeadership:
         """Detach and return the subscriptions. Their sink keeps queueing messages for the next leader."""
         subscriptions = self.subscriptions
         replica = self.replica

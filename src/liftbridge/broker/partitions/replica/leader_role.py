@@ -198,7 +198,7 @@ class LeaderRole(ReplicaRole):
             since = int(max(self._clock() - seconds * 1e9, 0))
             self._intake.begin_gap(since, "a deposed leader was still in its load-balance group")
 
-    def hand_over(self, cause: str) -> None:
+    def stop_for_successor(self, cause: str) -> None:
         """Stop storing, and send negative acks for all unacknowledged messages, but not for future ones."""
         self._direct_path.copier.send_held()  # before those of the next leader
         self.committer.end()
@@ -217,7 +217,7 @@ class LeaderRole(ReplicaRole):
             self._refuse_waiting("the partition was paused before enough replicas had the message")
 
     def end(self) -> None:
-        """End the leadership immediately. Unlike `stop` and `hand_over`, this sends no negative acks."""
+        """End the leadership at once. Unlike `stop` and `stop_for_successor`, it sends no negative acks."""
         super().end()
         self.committer.end()
         self._sink.detach_deduplication()

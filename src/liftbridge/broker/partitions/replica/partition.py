@@ -551,7 +551,7 @@ class PartitionReplica:
         if metadata.leader != self.metadata.leader:
             self.is_resumed = self.is_resumed and not self.metadata.leader
             self.predecessor = (
-                self.metadata.leader if self._hands_over(self.metadata.leader, metadata) else ""
+                self.metadata.leader if self._passes_on_messages(self.metadata.leader, metadata) else ""
             )
         self._set_metadata(stream, metadata)
         if affected:
@@ -662,16 +662,16 @@ class PartitionReplica:
         own = self._broker
         metadata = self.metadata
         has_successor = self._state is not ReplicaState.PAUSED and metadata.leader not in ("", own)
-        if self.intake.can_hand_over and has_successor and self._hands_over(own, metadata):
-            leader_role.hand_over(NOT_LEADER)
-            self._services.held_messages.hold(key_of(self), self.intake.hand_over())
+        if self.intake.can_detach and has_successor and self._passes_on_messages(own, metadata):
+            leader_role.stop_for_successor(NOT_LEADER)
+            self._services.held_messages.hold(key_of(self), self.intake.detach())
         else:
             leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
 
-    def _hands_over(self, broker: str, metadata: PartitionRecord) -> bool:
+    def _passes_on_messages(self, broker: str, metadata: PartitionRecord) -> bool:
         """Return whether the previous leader `broker` is alive and can pass on the messages that it holds.
 
         A leader that has dropped out of the ISR was deposed, and may be unresponsive.
         """
         moved = broker in metadata.isr or broker not in metadata.replicas
-        return moved and self._services.held_messages.can_hand_over(broker)
+        return moved and self._services.held_messages.can_pass_on(broker)

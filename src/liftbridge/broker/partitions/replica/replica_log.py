@@ -34,7 +34,7 @@ from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.replica.problems import PartitionProblems
 from liftbridge.broker.partitions.replica.role import ReplicaRole
-from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
+from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.broker.time_slices import BurstLogger
@@ -88,7 +88,7 @@ class ReplicaDependencies(NamedTuple):
     spawn: Callable[[Callable[[], Awaitable[None]]], None]
     replicator: PartitionReplicator
     repairer: DamagedLogRepairer
-    held_messages: LeaderHandoverBuffer
+    held_messages: HeldMessageBuffer
     writable_subjects: WritableSubjects
     answering: NatsAckSubjectLookup
     confirmer: LeaderConfirmer

@@ -25,7 +25,7 @@ import trio
 
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.partitions.handover.standby_recovery import (
+from liftbridge.broker.partitions.leadership.standby_recovery import (
     ALIGNMENT_INTERVAL,
     FETCH,
     UNORDERED_SECONDS,
@@ -40,7 +40,7 @@ from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.periodic import next_check
-from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
+from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.features import STANDBY_LEVEL
@@ -77,12 +77,12 @@ class StandbyCoordinator:
         max_bytes: int,
         cluster_service: ClusterService,
         connections: ConnectionService,
-        held_messages: LeaderHandoverBuffer,
+        held_messages: HeldMessageBuffer,
         find: Callable[[PartitionKey], PartitionReplica | None],
     ) -> None:
         self._state = cluster_service.controller.state
         self._requests = requests = cluster_service.cluster.requests
-        self._timeout = cluster_service.cluster.timeouts.handover_response
+        self._timeout = cluster_service.cluster.timeouts.transfer_response
         self._connection = connections.streams
         self.intakes = IntakeRegistry(
             StandbyMemory(max_bytes),

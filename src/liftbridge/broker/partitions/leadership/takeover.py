@@ -15,7 +15,7 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.broker.partitions.handover.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP
 from liftbridge.broker.partitions.replica.coverage import DEAD_MEMBER_NS
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole

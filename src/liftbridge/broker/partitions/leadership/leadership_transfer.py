@@ -39,12 +39,12 @@ from contextlib import asynccontextmanager, suppress
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.handover.successor_choice import SuccessorChooser
+from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
 from liftbridge.broker.partitions.replica.intake import NatsIntake
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.periodic import next_check
-from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
+from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.brokers import BrokerState
@@ -93,7 +93,7 @@ class LeadershipTransfer:
         self,
         controller: MetadataController,
         streams: ReplicaManager,
-        held_messages: LeaderHandoverBuffer,
+        held_messages: HeldMessageBuffer,
         published: Callable[[], Awaitable[None]],
         ingest: NatsConnection,
         requests: RequestRouter,
@@ -223,7 +223,7 @@ class LeadershipTransfer:
                     logger.info("some messages of partitions that get a new leader are not committed")
                 if force or not waiting.cancelled_caught:
                     await self._controller.propose(ChangeLeadersOperation(tuple(changes)))
-                    with trio.move_on_after(self._held_messages.timeouts.handover_start):
+                    with trio.move_on_after(self._held_messages.timeouts.transfer_start):
                         await self._held_messages.taken(keys)
             except MetadataError as error:
                 logger.info("leaderships were not transferred: %s", error.text)
