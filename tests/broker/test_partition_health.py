@@ -14,7 +14,7 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.reserve import RESERVE_BYTES, RESERVE_FILE
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.broker.partitions.replica.partition import ReplicaState
-from liftbridge.core.replication.intake import IntakeState
+from liftbridge.core.replication.nats_intake import IntakeState
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.proto import api_pb2
 
@@ -122,7 +122,7 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
             await until_async(lambda: leader_of([second]))
             assert first.partition.worst_problem.cause is PartitionProblemCause.WRITE_FAILED
             # Until it has heard that, and NATS that it has, the first one refuses a part of the messages.
-            await until_async(lambda: first.partition.intake.state is not IntakeState.REJECTING)
+            await until_async(lambda: first.partition.intake.state is not IntakeState.REFUSING)
             await first.services[ConnectionService].streams.flush()
             await second.publish(b"meanwhile")
         await until_async(lambda: len(second.partition.metadata.isr) == 2)

@@ -112,7 +112,7 @@ REVERTED_FIXES = (
         "broken-connection-stays-in-queue-group",
         [
             Edit(
-                "broker/partitions/replica/intake.py",
+                "broker/partitions/replica/nats_intake.py",
                 "self.subscriptions.set_group(new_queue_group(self.replica))",
                 "pass",
             )

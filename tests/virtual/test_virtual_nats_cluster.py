@@ -23,7 +23,7 @@ from virtual_cluster.world import world
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.client import AckPolicy, LiftbridgeError
-from liftbridge.core.replication.intake import IntakeState
+from liftbridge.core.replication.nats_intake import IntakeState
 
 LEADER = "s2"
 FOLLOWER = "s3"

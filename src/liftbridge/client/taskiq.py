@@ -105,7 +105,7 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
         jobs = await self._exit_stack.enter_async_context(self._queue(self._connected()))
         # Stopping first makes a shutdown return running tasks to the queue instead of failing them.
         self._exit_stack.callback(jobs.stop)
-        jobs._intake.timeout = self._timeout
+        jobs._fetcher.timeout = self._timeout
         if not isinstance(self.formatter, _TaskTrackingFormatter):  # type: ignore[has-type]
             self.formatter = _TaskTrackingFormatter(self, self.formatter)  # type: ignore[has-type]
         try:
@@ -185,7 +185,7 @@ class _TaskiqDeliveryState:
             outcomes.log_failure(delivery, error)
             # If a retry middleware has republished the task, acknowledge this job instead of failing it. A
             # redelivery would run the task twice.
-            self.job._intake.finish(delivery, None if self.requeued else error)
+            self.job._fetcher.finish(delivery, None if self.requeued else error)
 
 
 class _JobPayload(bytes):

@@ -718,7 +718,7 @@ class ConnectionFlowControl:
 
 class InlineRequestHandler: ...
 
-class MessageIntake(InlineRequestHandler):
+class MessageDispatcher(InlineRequestHandler):
     def __init__(
         self, handle: Callable[[bytes], int | None], on_invalid: Callable[[ValueError], None], max_work: float
     ) -> None: ...

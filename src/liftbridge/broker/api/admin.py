@@ -138,7 +138,7 @@ class ClusterAdmin:
         moves = []
         for where in partitions:
             stream = state.stream_by_id(where[0])
-            if stream is not None and not self._obstacle(where, leader):
+            if stream is not None and not self._why_not_eligible(where, leader):
                 others = (replica for replica in stream.partitions[where[1]].target if replica != leader)
                 moves.append(PlannedReplicaMove(stream.name, where[1], (leader, *others)))
         return placed_by_hand(state, moves)
@@ -148,7 +148,11 @@ class ClusterAdmin:
         changes = []
         for where, leader in new_leaders.items():
             partition = self._partition(where)
-            if partition is not None and partition.leader != leader and not self._obstacle(where, leader):
+            if (
+                partition is not None
+                and partition.leader != leader
+                and not self._why_not_eligible(where, leader)
+            ):
                 changes.append(LeaderChange(*where, partition.epoch, leader))
         return changes
 
@@ -185,7 +189,7 @@ class ClusterAdmin:
                 continue
             reason = ""
             if not partition.leader or (new_leader and partition.leader != new_leader):
-                reason = self._obstacle(where, new_leader) or (
+                reason = self._why_not_eligible(where, new_leader) or (
                     "it could not be changed now; try again once `liftbridge cluster status` shows no problem"
                 )
             else:
@@ -203,7 +207,7 @@ class ClusterAdmin:
                         nursery.start_soon(self._readiness.wait, stream, partitions)
         return results
 
-    def _obstacle(self, where: PartitionKey, leader: str) -> str:
+    def _why_not_eligible(self, where: PartitionKey, leader: str) -> str:
         """Return why `leader` cannot lead a partition without data loss, or "" if it can.
 
         If `leader` is empty, return why no broker can.

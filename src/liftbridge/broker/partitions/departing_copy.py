@@ -39,7 +39,7 @@ class DepartingCopy:
 
     Attributes:
         held: the offsets that its files may have. That is all of them if the log cannot be opened.
-        obstacles: why replicas have not confirmed everything, by broker.
+        unconfirmed_reasons: why replicas have not confirmed everything, by broker.
         defect: why the copy cannot be opened or cleaned, or "".
         changed: set when the partition's metadata changes.
     """
@@ -57,7 +57,7 @@ class DepartingCopy:
         self.changed = trio.Event()
         self.held: OffsetRanges = ((0, INT64_MAX),)
         self.confirmations: Confirmations = {}
-        self.obstacles: dict[str, str] = {}
+        self.unconfirmed_reasons: dict[str, str] = {}
         self.defect = ""
         self.high_watermark = -1
         self.erasures_before = 0
@@ -160,12 +160,12 @@ class DepartingCopy:
                 if self.changed.is_set():
                     break
         except RangeRequestRefusedError as error:
-            self.obstacles[witness.id] = f"{witness.id} has not read its log ({error})"
+            self.unconfirmed_reasons[witness.id] = f"{witness.id} has not read its log ({error})"
             return
         if lacking := overlap(self.unconfirmed_by(witness), [(0, place)]):
-            self.obstacles[witness.id] = f"{witness.id} lacks the offsets {named_ranges(lacking)}"
+            self.unconfirmed_reasons[witness.id] = f"{witness.id} lacks the offsets {named_ranges(lacking)}"
         else:
-            self.obstacles.pop(witness.id, None)
+            self.unconfirmed_reasons.pop(witness.id, None)
 
     def _question(self, first: int, next_offset: int) -> internal_pb2.ReadRange:
         ends = () if self._log is None else self._log.epoch_ends

@@ -237,7 +237,7 @@ class ReplicaLifecycle:
     # -- failures ----------------------------------------------------------------------------------------
 
     async def _back_off(self, partition: PartitionReplica, offline: OfflineRole) -> None:
-        """Reject messages until the next retry is due, the cluster has learned of a loss, or the log can be
+        """Refuse messages until the next retry is due, the cluster has learned of a loss, or the log can be
         replaced by a copy of the leader's."""
         was_replaceable = self._is_replaceable(partition, offline)
         epoch = self._replicator.broker_epoch
@@ -260,7 +260,7 @@ class ReplicaLifecycle:
                     partition.intake.begin_offline_gap()
                 if should_receive and not (partition.stream.group or partition.intake.is_subscribed):
                     with trio.CancelScope(shield=True):
-                        await partition.intake.subscribe_to_reject(str(offline.problem))
+                        await partition.intake.subscribe_to_refuse(str(offline.problem))
                 else:
                     partition.set_ready()
                     await partition.wait_for_change()

@@ -172,7 +172,7 @@ class ReplicaRemover:
                 is_logged = True
                 what = f"{copy}, which is complete on no other running server"
                 if self._witnesses(copy):
-                    what = f"{copy} ({self._obstacle(copy) or 'not verified yet'})"
+                    what = f"{copy} ({self._why_kept(copy) or 'not verified yet'})"
                 await trio.to_thread.run_sync(self._files.keep, copy.directory, what)
             with trio.move_on_after(backoff.next_delay()):
                 await copy.changed.wait()
@@ -210,21 +210,23 @@ class ReplicaRemover:
         """Return the problem that copies wait, or None. It describes one that is stuck, if any is."""
         if not (waiting := list(filter(_is_overdue, self._copies.values()))):
             return None
-        copy = next(filter(self._obstacle, waiting), waiting[0])
+        copy = next(filter(self._why_kept, waiting), waiting[0])
         more = f" and {len(waiting) - 1} more" if len(waiting) > 1 else ""
         reason = f"it keeps its former replica of {copy}{more} until the remaining ones are verified"
-        if not (obstacle := self._obstacle(copy)):
+        if not (cause := self._why_kept(copy)):
             return ServerProblem(COPY_KEPT, f"{reason}: they are reading their logs")
         return ServerProblem(
             COPY_KEPT,
-            f"{reason}: {obstacle}",
+            f"{reason}: {cause}",
             f"if that lasts although all servers run and are upgraded, save the messages with "
             f"`liftbridge log restore {copy.directory} STREAM`, and delete that directory",
         )
 
-    def _obstacle(self, copy: DepartingCopy) -> str:
+    def _why_kept(self, copy: DepartingCopy) -> str:
         others = self._witnesses(copy)
-        parts = [copy.obstacles.get(each.id, "") for each in others] or ["no running replica is in sync"]
+        parts = [copy.unconfirmed_reasons.get(each.id, "") for each in others] or [
+            "no running replica is in sync"
+        ]
         if any(parts) and copy.is_outdated:
             parts.append("the copy repairs nothing, because it may have messages that were erased or deleted")
         return ", and ".join(filter(None, [*parts, copy.defect]))

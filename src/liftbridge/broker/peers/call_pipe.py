@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from liftbridge.client.errors import StatusCode
-from liftbridge.native._wire import MessageIntake
+from liftbridge.native._wire import MessageDispatcher
 from liftbridge.net.rpc import Http2MessageStream, RpcFailedError
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.grpc_messages import message_frame, split_messages
@@ -78,9 +78,9 @@ class PeerCall:
         """When the last byte arrived, on Trio's clock."""
         return self._stream.connection.last_received
 
-    def set_intake(self, intake: MessageIntake) -> None:
-        """Pass messages to `intake` as soon as they are read, while a task waits to receive the others."""
-        self._stream.intake = intake
+    def set_dispatcher(self, dispatcher: MessageDispatcher) -> None:
+        """Pass messages to `dispatcher` as they are read, while a task waits to receive the others."""
+        self._stream.intake = dispatcher
 
     async def receive_batch(self) -> bytes:
         """Return the received messages with their prefixes, at least one. Raises LinkError."""

@@ -22,7 +22,7 @@ import trio
 
 from liftbridge.broker.events import AutoResetEvent
 from liftbridge.native._replication import LinkOutput
-from liftbridge.native._wire import MessageIntake
+from liftbridge.native._wire import MessageDispatcher
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.util.exception_groups import leaves
@@ -66,7 +66,7 @@ class PeerLink:
         self.output = LinkOutput(
             self._pipe.send_at_once, self._due.set, self.lose, read_cycle, self.max_queued
         )
-        self._intake: MessageIntake | None = None
+        self._dispatcher: MessageDispatcher | None = None
 
     def lose(self, reason: str) -> None:
         """Close the link. If it is already closed, the earlier reason is kept."""
@@ -74,8 +74,8 @@ class PeerLink:
             self.lost = reason
         self._scope.cancel()
         self.output.close()
-        if self._intake is not None:
-            self._intake.close()
+        if self._dispatcher is not None:
+            self._dispatcher.close()
 
     async def run(self, max_silence: float, work: Callable[[], Awaitable[None]] | None = None) -> None:
         """Run the link until it is lost or `work` returns. `max_silence` is in seconds."""
@@ -119,8 +119,8 @@ class PeerLink:
     async def _read(self) -> None:
         if self.lost is not None:
             return
-        self._intake = MessageIntake(self.handle, lambda error: self.lose(str(error)), self.max_work)
-        self._pipe.set_intake(self._intake)
+        self._dispatcher = MessageDispatcher(self.handle, lambda error: self.lose(str(error)), self.max_work)
+        self._pipe.set_dispatcher(self._dispatcher)
         messages = b"".join(map(message_frame, self._early_messages))
         while True:
             position = 0
@@ -128,7 +128,7 @@ class PeerLink:
                 if position:
                     await trio.lowlevel.checkpoint()
                 with self.read_cycle:
-                    position = self._intake.take(messages, position)
+                    position = self._dispatcher.take(messages, position)
             messages = await self._pipe.receive_batch()
 
     async def _write(self) -> None:

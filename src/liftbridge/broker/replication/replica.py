@@ -37,7 +37,7 @@ class ReplicaRoleCallbacks(Protocol):
 
 
 class FollowerListener(Protocol):
-    """Callbacks for a follower's progress. They run only while `standby` is set (`replica/intake.py`)."""
+    """Callbacks for a follower's progress. They run only if `standby` is set (`replica/nats_intake.py`)."""
 
     @property
     def standby(self) -> object: ...

@@ -8,8 +8,8 @@ from __future__ import annotations
 from datetime import timedelta
 
 from liftbridge.client._queues.delays import checked_delay
+from liftbridge.client._queues.fetcher import WorkerJobFetcher
 from liftbridge.client._queues.holdings import JobDelivery, JobResult
-from liftbridge.client._queues.intake import WorkerJobFetcher
 
 
 class JobPropertiesMixin:
@@ -85,17 +85,17 @@ class Job(JobPropertiesMixin):
     ValueError if the job already has a different result.
     """
 
-    __slots__ = ("_intake",)
+    __slots__ = ("_fetcher",)
 
-    def __init__(self, intake: WorkerJobFetcher, delivery: JobDelivery) -> None:
-        self._intake = intake
+    def __init__(self, fetcher: WorkerJobFetcher, delivery: JobDelivery) -> None:
+        self._fetcher = fetcher
         self._delivery = delivery
-        if intake.spans is not None:  # the span becomes current in the task or thread that creates the job
-            intake.spans.begin(delivery, self)
+        if fetcher.spans is not None:  # the span becomes current in the task or thread that creates the job
+            fetcher.spans.begin(delivery, self)
 
     async def done(self) -> None:
         """Acknowledge the job. Once this returns, no worker of the group receives it again."""
-        await self._intake.settle(self._delivery, JobResult.DONE)
+        await self._fetcher.settle(self._delivery, JobResult.DONE)
 
     async def retry(self, reason: str = "", *, after: float | timedelta | None = None) -> None:
         """Fail the job, so that it is redelivered later. After `max_deliver` deliveries it is a dead letter.
@@ -107,8 +107,8 @@ class Job(JobPropertiesMixin):
         if not isinstance(reason, str):
             raise TypeError(f"the reason must be a str, not {reason!r}: for a delay, write retry(after=...)")
         delay = None if after is None else checked_delay("after", after)
-        await self._intake.settle(self._delivery, JobResult.RETRY, reason, delay)
+        await self._fetcher.settle(self._delivery, JobResult.RETRY, reason, delay)
 
     async def reject(self, reason: str = "") -> None:
         """Turn the job into a dead letter immediately, because it can never succeed."""
-        await self._intake.settle(self._delivery, JobResult.REJECT, str(reason))
+        await self._fetcher.settle(self._delivery, JobResult.REJECT, str(reason))

@@ -12,7 +12,7 @@ from typing import Literal
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._queues.delays import milliseconds_of
-from liftbridge.client._queues.intake import WorkerJobFetcher
+from liftbridge.client._queues.fetcher import WorkerJobFetcher
 from liftbridge.client._queues.jobs import Job
 from liftbridge.client._queues.runners import AsyncJobRunner, Handler
 from liftbridge.client._queues.sigterm import SIGTERM
@@ -40,23 +40,23 @@ class Queue:
     A job starts when the iteration returns it, and belongs to this worker until it has a result.
     """
 
-    def __init__(self, intake: WorkerJobFetcher) -> None:
-        self._intake = intake
+    def __init__(self, fetcher: WorkerJobFetcher) -> None:
+        self._fetcher = fetcher
 
     def __aiter__(self) -> Queue:
         return self
 
     async def __anext__(self) -> Job:
-        if self._intake.spans is not None:
-            self._intake.spans.leave()
-        delivery = await self._intake.take()
+        if self._fetcher.spans is not None:
+            self._fetcher.spans.leave()
+        delivery = await self._fetcher.take()
         if delivery is None:
             raise StopAsyncIteration
-        return Job(self._intake, delivery)
+        return Job(self._fetcher, delivery)
 
     def stop(self) -> None:
         """End the iteration. Started jobs can still be finished inside the block; the rest are released."""
-        self._intake.stop()
+        self._fetcher.stop()
 
 
 class ClientWorkQueueMixin:
@@ -114,10 +114,10 @@ class ClientWorkQueueMixin:
         )
         with SIGTERM.caught():
             async with block as jobs:
-                intake = jobs._intake
-                intake.timeout = timeout or math.inf
+                fetcher = jobs._fetcher
+                fetcher.timeout = timeout or math.inf
                 supervisor = JobHandlerSupervisor(
-                    intake, lambda: AsyncJobRunner(intake, handler), concurrency, grace
+                    fetcher, lambda: AsyncJobRunner(fetcher, handler), concurrency, grace
                 )
                 await supervisor.run(self._router.tasks)
         if supervisor.failure is not None:
@@ -181,9 +181,9 @@ class ClientWorkQueueMixin:
             new_only=start == "new",
             ordered=ordered,
         )
-        intake = WorkerJobFetcher(self._router, self._options, self.partition_watch, opening, reserve)
-        async with intake.opened():
-            yield Queue(intake)
+        fetcher = WorkerJobFetcher(self._router, self._options, self.partition_watch, opening, reserve)
+        async with fetcher.opened():
+            yield Queue(fetcher)
 
 
 def check_handler(handler: object, concurrency: int, grace: float, timeout: float | None) -> None:

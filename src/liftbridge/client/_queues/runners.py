@@ -17,8 +17,8 @@ from types import CoroutineType
 import anyio
 import sniffio
 
+from liftbridge.client._queues.fetcher import WorkerJobFetcher
 from liftbridge.client._queues.holdings import JobDelivery
-from liftbridge.client._queues.intake import WorkerJobFetcher
 from liftbridge.client._queues.interruption import JobHandlerInterrupter
 from liftbridge.client._queues.jobs import Job
 from liftbridge.client._queues.outcomes import log_failure
@@ -42,12 +42,12 @@ class JobHandlerRunner(ABC):
         failure: An error that must stop the whole worker.
     """
 
-    def __init__(self, intake: WorkerJobFetcher) -> None:
+    def __init__(self, fetcher: WorkerJobFetcher) -> None:
         self.job: JobDelivery | None = None
         self.ended = anyio.Event()
         self.interruption: BaseException | None = None
         self.failure: BaseException | None = None
-        self._intake = intake
+        self._fetcher = fetcher
         self._interrupted = False
 
     @abstractmethod
@@ -70,7 +70,7 @@ class JobHandlerRunner(ABC):
             if gets_ctrl_c and any(isinstance(each, KeyboardInterrupt) for each in errors):
                 return False
             log_failure(job, error)
-        self._intake.finish(job, error)
+        self._fetcher.finish(job, error)
         # A BaseException may be a cancellation from outside. The task would stay marked as cancelled, so its
         # runner must be replaced.
         return error is None or isinstance(error, Exception)
@@ -79,8 +79,8 @@ class JobHandlerRunner(ABC):
 class AsyncJobRunner(JobHandlerRunner):
     """A task that calls an async handler."""
 
-    def __init__(self, intake: WorkerJobFetcher, handler: Handler) -> None:
-        super().__init__(intake)
+    def __init__(self, fetcher: WorkerJobFetcher, handler: Handler) -> None:
+        super().__init__(fetcher)
         self._handler = handler
         self._task = DetachedTask(self._run, self.ended.set)
 
@@ -89,22 +89,22 @@ class AsyncJobRunner(JobHandlerRunner):
         self._task.cancel()
 
     async def _run(self) -> None:
-        intake = self._intake
+        fetcher = self._fetcher
         # On Trio, Ctrl-C never raises KeyboardInterrupt here, because this is a system task.
         gets_ctrl_c = _in_main_thread() and sniffio.current_async_library() != "trio"
         try:
-            while not SIGTERM.received and (job := await intake.take()) is not None:
+            while not SIGTERM.received and (job := await fetcher.take()) is not None:
                 self.job = job
                 failure = None
                 try:
-                    running = self._handler(Job(intake, job))
+                    running = self._handler(Job(fetcher, job))
                     if type(running) is CoroutineType or inspect.isawaitable(running):
                         await running
                 except BaseException as error:
                     failure = error
                 if failure is None and not self._interrupted:  # fast path for a successful job
                     self.job = None
-                    intake.finish(job, None)
+                    fetcher.finish(job, None)
                 elif not self._settle(job, failure, gets_ctrl_c=gets_ctrl_c):
                     return
         except Exception as error:  # re-raised by `work`
@@ -115,9 +115,9 @@ class ThreadJobRunner(JobHandlerRunner):
     """A runner that calls a synchronous handler in the thread that calls `run`."""
 
     def __init__(
-        self, loop: BackgroundEventLoop, intake: WorkerJobFetcher, handler: Callable[[JobDelivery], object]
+        self, loop: BackgroundEventLoop, fetcher: WorkerJobFetcher, handler: Callable[[JobDelivery], object]
     ) -> None:
-        super().__init__(intake)
+        super().__init__(fetcher)
         self._loop = loop
         self._handler = handler
         self._interrupter = JobHandlerInterrupter()
@@ -155,7 +155,7 @@ class ThreadJobRunner(JobHandlerRunner):
         return await self._take() if self._settle(job, failure, gets_ctrl_c=gets_ctrl_c) else None
 
     async def _take(self) -> JobDelivery | None:
-        self.job = None if SIGTERM.received else await self._intake.take()
+        self.job = None if SIGTERM.received else await self._fetcher.take()
         return self.job
 
 

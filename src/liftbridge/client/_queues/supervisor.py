@@ -19,7 +19,7 @@ from time import monotonic
 import anyio
 
 from liftbridge.client._queues import outcomes
-from liftbridge.client._queues.intake import WorkerJobFetcher
+from liftbridge.client._queues.fetcher import WorkerJobFetcher
 from liftbridge.client._queues.runners import JobHandlerRunner
 from liftbridge.client._queues.sigterm import SIGTERM
 from liftbridge.client._util.background import BackgroundTaskGroup, ScopedTask, protected
@@ -42,13 +42,13 @@ class JobHandlerSupervisor:
 
     def __init__(
         self,
-        intake: WorkerJobFetcher,
+        fetcher: WorkerJobFetcher,
         start_runner: Callable[[], JobHandlerRunner],
         concurrency: int,
         grace: float,
     ) -> None:
         self.failure: BaseException | None = None
-        self._intake = intake
+        self._fetcher = fetcher
         self._start_runner = start_runner
         self._concurrency = concurrency
         self._grace = grace
@@ -65,16 +65,16 @@ class JobHandlerSupervisor:
                 finally:
                     await self._wait_for_running_jobs()
         finally:
-            self._intake.release_started()
+            self._fetcher.release_started()
 
     async def _wait_for_running_jobs(self) -> None:
-        self._intake.stop()
+        self._fetcher.stop()
         with anyio.move_on_after(self._grace, shield=True):
             await self._ended.wait()
         if not self._ended.is_set():
             logger.warning(
                 "the worker of stream %r ends, and gives back the jobs that did not finish in %g s (grace)",
-                self._intake.opening.stream,
+                self._fetcher.opening.stream,
                 self._grace,
             )
 
@@ -93,7 +93,7 @@ class JobHandlerSupervisor:
     async def _end_on_sigterm(self) -> None:
         await SIGTERM.wait()
         # Log this, because a program with other tasks keeps running after its worker stops.
-        stream = self._intake.opening.stream
+        stream = self._fetcher.opening.stream
         logger.info("SIGTERM: the worker of stream %r ends after its running jobs", stream)
         self._ending.set()
 
@@ -109,8 +109,8 @@ class JobHandlerSupervisor:
             finally:
                 with anyio.CancelScope(shield=True):
                     await self._retire(runner)
-            if self.failure is not None or self._intake.stopped or SIGTERM.received:
-                self.failure = self.failure or self._intake.failure
+            if self.failure is not None or self._fetcher.stopped or SIGTERM.received:
+                self.failure = self.failure or self._fetcher.failure
                 self._ending.set()
 
     async def _wait_for_end_or_timeout(self, runner: JobHandlerRunner) -> None:
@@ -119,7 +119,7 @@ class JobHandlerSupervisor:
                 await runner.ended.wait()
 
     def _time_left(self, runner: JobHandlerRunner) -> float:
-        timeout = self._intake.timeout
+        timeout = self._fetcher.timeout
         return timeout if runner.job is None else runner.job.began + timeout - monotonic()
 
     async def _retire(self, runner: JobHandlerRunner) -> None:
@@ -129,10 +129,10 @@ class JobHandlerSupervisor:
             timed_out = self._time_left(runner) <= 0
             await self._interrupt(runner)
             if job is not None and timed_out:
-                error = outcomes.timeout_error(self._intake.timeout)
+                error = outcomes.timeout_error(self._fetcher.timeout)
                 error.__cause__ = runner.interruption  # its traceback shows where the handler was waiting
                 outcomes.log_failure(job, error)
-                self._intake.finish(job, error)
+                self._fetcher.finish(job, error)
         self.failure = self.failure or runner.failure
 
     async def _interrupt(self, runner: JobHandlerRunner) -> None:

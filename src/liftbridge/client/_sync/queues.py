@@ -16,8 +16,8 @@ from datetime import timedelta
 from typing import Any
 
 from liftbridge.client._queues import jobs, methods
+from liftbridge.client._queues.fetcher import WorkerJobFetcher
 from liftbridge.client._queues.holdings import JobDelivery
-from liftbridge.client._queues.intake import WorkerJobFetcher
 from liftbridge.client._queues.outcomes import is_shutdown
 from liftbridge.client._queues.runners import NEEDS_ASYNC, ThreadJobRunner
 from liftbridge.client._queues.sigterm import SIGTERM
@@ -33,10 +33,10 @@ class Job(jobs.JobPropertiesMixin):
 
     __slots__ = ("_loop", "_original")
 
-    def __init__(self, loop: BackgroundEventLoop, intake: WorkerJobFetcher, delivery: JobDelivery) -> None:
+    def __init__(self, loop: BackgroundEventLoop, fetcher: WorkerJobFetcher, delivery: JobDelivery) -> None:
         self._loop = loop
         self._delivery = delivery
-        self._original = jobs.Job(intake, delivery)
+        self._original = jobs.Job(fetcher, delivery)
 
     def done(self) -> None:
         """Acknowledge the job. Once this returns, no worker of the group receives it again."""
@@ -61,7 +61,7 @@ class Queue:
     Use it as `with client.queue(...) as jobs`, and iterate with `for`.
     """
 
-    _intake: WorkerJobFetcher
+    _fetcher: WorkerJobFetcher
 
     def __init__(
         self, loop: BackgroundEventLoop, block: AbstractAsyncContextManager[methods.Queue, Any]
@@ -70,33 +70,33 @@ class Queue:
         self._held = BlockingContextAdapter(loop, block)
 
     def __enter__(self) -> Queue:
-        self._intake = self._held.open()._intake
+        self._fetcher = self._held.open()._fetcher
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._loop.forked:
             with suppress(ClientClosedError):  # closing the client has already stopped the worker
                 self._loop.call(
-                    self._intake.abandon, error, is_shutdown=error is not None and is_shutdown(error)
+                    self._fetcher.abandon, error, is_shutdown=error is not None and is_shutdown(error)
                 )
                 self._held.close(failed=False)
-        if self._intake.spans is not None:
-            self._intake.spans.leave()
+        if self._fetcher.spans is not None:
+            self._fetcher.spans.leave()
 
     def __iter__(self) -> Iterator[Job]:
         return self
 
     def __next__(self) -> Job:
-        if self._intake.spans is not None:
-            self._intake.spans.leave()
-        delivery = self._loop.run(self._intake.take)
+        if self._fetcher.spans is not None:
+            self._fetcher.spans.leave()
+        delivery = self._loop.run(self._fetcher.take)
         if delivery is None:
             raise StopIteration
-        return Job(self._loop, self._intake, delivery)
+        return Job(self._loop, self._fetcher, delivery)
 
     def stop(self) -> None:
         """End the iteration. Started jobs can still be finished inside the block; the rest are released."""
-        self._loop.call(self._intake.stop)
+        self._loop.call(self._fetcher.stop)
 
 
 def work(
@@ -114,19 +114,19 @@ def work(
         raise TypeError(NEEDS_ASYNC)
     with SIGTERM.caught(), stoppable_by(None), jobs:
         loop = jobs._loop
-        intake = jobs._intake
-        intake.timeout = timeout or math.inf
-        for_caller = _CallerThreadExecutor(loop, intake)
+        fetcher = jobs._fetcher
+        fetcher.timeout = timeout or math.inf
+        for_caller = _CallerThreadExecutor(loop, fetcher)
 
         def start_runner() -> ThreadJobRunner:
-            runner = ThreadJobRunner(loop, intake, lambda job: handler(Job(loop, intake, job)))
+            runner = ThreadJobRunner(loop, fetcher, lambda job: handler(Job(loop, fetcher, job)))
             if concurrency == 1:
                 for_caller.submit(runner)
             else:  # a daemon, because a handler that cannot be stopped must not keep the process alive
                 threading.Thread(target=runner.run, name="job", daemon=True).start()
             return runner
 
-        supervisor = loop.call(JobHandlerSupervisor, intake, start_runner, concurrency, grace)
+        supervisor = loop.call(JobHandlerSupervisor, fetcher, start_runner, concurrency, grace)
         if concurrency == 1:
             for_caller.run(supervisor, tasks)
         else:
@@ -138,9 +138,9 @@ def work(
 class _CallerThreadExecutor:
     """Runs job handlers in the thread that called `work`, while the event loop supervises them."""
 
-    def __init__(self, loop: BackgroundEventLoop, intake: WorkerJobFetcher) -> None:
+    def __init__(self, loop: BackgroundEventLoop, fetcher: WorkerJobFetcher) -> None:
         self._loop = loop
-        self._intake = intake
+        self._fetcher = fetcher
         self._submitted: queue.Queue[ThreadJobRunner | None] = queue.Queue()
         self._newest: ThreadJobRunner | None = None
 
@@ -172,6 +172,6 @@ class _CallerThreadExecutor:
 
         After Ctrl-C that runner may never have started, and the supervisor would wait for it forever.
         """
-        self._intake.stop()
+        self._fetcher.stop()
         if self._newest is not None:
             self._newest.ended.set()

@@ -33,7 +33,7 @@ cdef class InlineRequestHandler:
 
 
 @cython.final
-cdef class MessageIntake(InlineRequestHandler):
+cdef class MessageDispatcher(InlineRequestHandler):
     """Passes each message of a call between servers to `handle`, which may return how much work it was.
 
     Arguments:

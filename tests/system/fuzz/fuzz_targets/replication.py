@@ -28,7 +28,7 @@ from liftbridge.native._replication import (
     LogStartAheadResponse,
     ReplicationDataMessage,
 )
-from liftbridge.native._wire import MessageIntake, ReadCycle, whole_messages
+from liftbridge.native._wire import MessageDispatcher, ReadCycle, whole_messages
 from liftbridge.protocol.grpc_messages import message_frame
 
 INSTRUMENTED = ("liftbridge.core.replication",)
@@ -121,11 +121,11 @@ def run(data):
         link = LeaderLinkEnd(output, "f", 1000, 100)
         link.receiver = Leader(link)
     errors = []
-    intake = MessageIntake(link.handle, errors.append, 4)
+    dispatcher = MessageDispatcher(link.handle, errors.append, 4)
     messages, position = data[1 : 1 + whole_messages(data[1:], MAX_LENGTH)[0]], 0
     while position < len(messages):
         with read_cycle:
-            position = intake.take(messages, position)
+            position = dispatcher.take(messages, position)
     assert [type(each).__name__ for each in errors] in ([], ["CodecError"])
 
 

@@ -40,8 +40,8 @@ import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
-from liftbridge.broker.partitions.replica.intake import NatsIntake
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.held_messages import HeldMessageBuffer

@@ -35,8 +35,8 @@ from liftbridge.broker.partitions.leadership.standby_recovery import (
 from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
 from liftbridge.broker.partitions.nats.shared_subscriptions import SharedSubscriptions
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
-from liftbridge.broker.partitions.replica.intake import IntakeRegistry, NatsIntake
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.nats_intake import IntakeRegistry, NatsIntake
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.periodic import next_check
@@ -45,7 +45,7 @@ from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.features import STANDBY_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.replication.intake import HOLDING, LEADING, IntakeState
+from liftbridge.core.replication.nats_intake import HOLDING, LEADING, IntakeState
 from liftbridge.native._wire import StandbyMemory
 from liftbridge.net.nats.anchors import SubjectAnchors
 from liftbridge.net.nats.connection import NatsUnavailableError
@@ -123,8 +123,8 @@ class StandbyCoordinator:
         dependent: set[str] = set()
         for intake in self.intakes.watched:
             listeners = () if intake.standby is None else intake.standby.complete_listeners
-            if intake.state is IntakeState.LISTENING and intake.refusal:
-                refused[intake.replica.stream.name] = intake.refusal
+            if intake.state is IntakeState.LISTENING and intake.subscription_error:
+                refused[intake.replica.stream.name] = intake.subscription_error
             elif listeners and all(self._nats_servers.get(each) == own for each in listeners):
                 dependent.add(intake.replica.stream.name)
         if refused:
@@ -232,7 +232,7 @@ class StandbyCoordinator:
                 elif intake.state is IntakeState.STORING:
                     for broker in self._attend_leader(intake, standby, began):
                         invitations[broker].append(intake)
-                elif intake.state is IntakeState.LISTENING and not intake.refusal:
+                elif intake.state is IntakeState.LISTENING and not intake.subscription_error:
                     state.sample(began, trio.current_time())
                     standby.forget_duplicates()
                     questions[intake.replica.metadata.leader].append(intake)

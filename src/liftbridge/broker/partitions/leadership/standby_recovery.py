@@ -22,10 +22,10 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from liftbridge.broker.partitions.replica.intake import NatsIntake
+from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
-from liftbridge.core.replication.intake import IntakeState
+from liftbridge.core.replication.nats_intake import IntakeState
 from liftbridge.core.replication.standby import USUAL_SKEW, interleave, without_newer
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import standby_pb2

@@ -1,7 +1,7 @@
 """Subscribes a new leader to NATS, and stores the messages that were published earlier before any new ones.
 
-`core/replication/intake.py` has the plan for each case. `held_messages.py` describes the messages that the
-previous leader holds for this one, and `standby_recovery.py` how those of listeners are stored.
+`core/replication/nats_intake.py` has the plan for each case. `held_messages.py` describes the messages that
+the previous leader holds for this one, and `standby_recovery.py` how those of listeners are stored.
 
 Invariant: a message that the previous leader has stored and acked is not stored again. The new leader drops
 messages that expect an ack until those in flight have arrived, and the previous leader holds the later ones.
@@ -24,7 +24,7 @@ from liftbridge.broker.partitions.replica.standby import ends_with_no_ack
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.epochs import epoch_before
 from liftbridge.core.metadata.nats_gaps import decode_gap
-from liftbridge.core.replication.intake import IntakeEvent, Listening, Predecessor, plan_takeover
+from liftbridge.core.replication.nats_intake import IntakeEvent, Listening, Predecessor, plan_takeover
 from liftbridge.core.replication.standby import USUAL_SKEW
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto.internal_pb2 import PartitionLeft

@@ -18,7 +18,7 @@ from liftbridge.broker.partition_health import (
     PartitionProblemCategory,
     PartitionProblemCause,
 )
-from liftbridge.broker.partitions.replica.intake import NatsIntake
+from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.replication.fetcher import ReplicaFetcher

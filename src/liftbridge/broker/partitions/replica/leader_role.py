@@ -35,13 +35,13 @@ from liftbridge.broker.partition_health import (
     PartitionProblemCause,
     log_problem,
 )
-from liftbridge.broker.partitions.replica.intake import NatsIntake
 from liftbridge.broker.partitions.replica.mirror_progress import MirrorProgress
+from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.replication.followers import PartitionFollowerTracker
 from liftbridge.core.metadata.model import PartitionRecord
-from liftbridge.core.replication.intake import LEADING, IntakeState
+from liftbridge.core.replication.nats_intake import LEADING, IntakeState
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import BatchCommitter
 from liftbridge.net.poller import recheck_deadlines
@@ -184,7 +184,7 @@ class LeaderRole(ReplicaRole):
         self.committer.end()
         self._sink.readonly = True
         self._sink.refusal = reason, cause
-        self._intake.reject(reason, cause)
+        self._intake.refuse_messages(reason, cause)
         self._refuse_waiting(cause)
         super().end()
         self._open_gap_if_deposed()

@@ -45,8 +45,8 @@ from liftbridge.broker.partition_health import (
 from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
-from liftbridge.broker.partitions.replica.intake import IntakeRegistry, NatsIntake
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+from liftbridge.broker.partitions.replica.nats_intake import IntakeRegistry, NatsIntake
 from liftbridge.broker.partitions.replica.offline_role import OfflineRole
 from liftbridge.broker.partitions.replica.problems import PartitionProblems
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies, ReplicaLog
@@ -412,7 +412,7 @@ class PartitionReplica:
         return await self._services.repairer.repaired(self, offset, finder)
 
     def take_offline(self, problem: PartitionHealthProblem) -> None:
-        """Mark the log as unusable: give up any leadership, and reject messages until the log is reopened."""
+        """Mark the log as unusable: give up any leadership, and refuse messages until the log is reopened."""
         if self.closing and self._state in ENDED and self.leader_role is None:
             return  # the replica is shutting down and no longer needs its log
         offline = self.offline_role
@@ -423,12 +423,12 @@ class PartitionReplica:
         else:
             if self.leader_role is not None:
                 self.leader_role.stop(str(problem), Reason.UNKNOWN)
-            if self.stream.group:  # instead of rejecting, so that NATS picks another stream
+            if self.stream.group:  # instead of refusing messages, so that NATS picks another stream
                 self.intake.unsubscribe()
             offline = OfflineRole(problem)
             self.transition(ReplicaEvent.FAILED, offline)
             candidacy.withdraw(self.replica_log, lost=offline.is_lost)
-        self.intake.reject(Reason.UNKNOWN, str(offline.problem))
+        self.intake.refuse_messages(Reason.UNKNOWN, str(offline.problem))
         self._problem_changed()
 
     def _fail_to_lead(self, error: Exception) -> None:
@@ -487,7 +487,7 @@ class PartitionReplica:
         return leader
 
     def on_reopened(self) -> None:
-        """Leave the offline state. Messages are still rejected until the next role subscribes."""
+        """Leave the offline state. Messages are still refused until the next role subscribes."""
         if self._state is ReplicaState.OFFLINE:  # otherwise it was paused, moved or deleted meanwhile
             self.transition(ReplicaEvent.REOPENED, ReplicaRole())
             self._problem_changed()
@@ -650,7 +650,7 @@ class PartitionReplica:
         """Stop leading. Messages that arrive from here on are neither stored nor acked here."""
         self.is_named_leader = False
         if self.leader_role is None:
-            self._update_intake()  # it may have been rejecting messages
+            self._update_intake()  # it may have been refusing messages
             return
         self._stop_leading(self.leader_role)
         if self.serves_as_leader:

@@ -7,7 +7,7 @@
 | `OfflineRole` (`offline_role.py`) | the problem of the log |
 | `ReplicaRole` itself | nothing, until the next role begins |
 
-The NATS subscriptions outlast roles, and belong to the replica's intake (`intake.py`).
+The NATS subscriptions outlast roles, and belong to the replica's intake (`nats_intake.py`).
 
 A replica stores messages only while its role is `LeaderRole`, which `PartitionReplica.leader_role` returns.
 The leader of a paused partition with several replicas has no NATS subscription, and so receives no messages.

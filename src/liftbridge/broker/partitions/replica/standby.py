@@ -1,8 +1,8 @@
 """The standby of a replica: the no-ack messages that it has received from NATS, matched with its log.
 
 A follower's standby holds what the log lacks, so that it is not lost with the leader. A leader's holds new
-messages while older ones are recovered. `core/replication/standby.py` has the rules, and `intake.py` owns the
-standby and its subscriptions.
+messages while older ones are recovered. `core/replication/standby.py` has the rules, and `nats_intake.py`
+owns the standby and its subscriptions.
 
 Invariant: while the replica listens, the buffer learns of every record that is appended or truncated.
 

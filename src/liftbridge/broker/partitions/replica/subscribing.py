@@ -62,7 +62,7 @@ def listening_rules(replica: ReplicaLog) -> tuple[object, ...]:
     )
 
 
-def describe_refusals(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> tuple[str, str]:
+def describe_subscription_errors(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> tuple[str, str]:
     """Return two texts: why NATS refuses the subject that gRPC publishers need, and why it refuses others.
 
     Those publishers need the partition's first subject and, with `nats-plain`, its private subject. Without
@@ -82,9 +82,9 @@ def describe_refusals(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> 
     return first, next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")
 
 
-def set_refusal_problems(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> bool:
+def set_subscription_problems(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> bool:
     """Update a leader's problems from the subjects that NATS refuses, and return whether there are any."""
-    first, others = describe_refusals(replica, subscriptions)
+    first, others = describe_subscription_errors(replica, subscriptions)
     problem = partial(PartitionHealthProblem, PartitionProblemCause.NATS_REFUSED)
     replica.problems.set(PartitionProblemCategory.SUBSCRIPTION, problem(first) if first else None)
     replica.problems.set(

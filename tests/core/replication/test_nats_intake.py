@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from liftbridge.core.replication.intake import (
+from liftbridge.core.replication.nats_intake import (
     HOLDING,
     LEADING,
     QUEUEING,
@@ -19,7 +19,7 @@ from liftbridge.core.replication.intake import (
 # A column for each state, in the order of `IntakeState`. A dot is an unchanged state.
 TRANSITIONS = """
 LISTEN        LISTENING .        .        .         .          .         .          .            .
-REJECT        REJECTING .        .        REJECTING REJECTING  REJECTING REJECTING  REJECTING    REJECTING
+REFUSE        REFUSING .        .        REFUSING REFUSING  REFUSING REFUSING  REFUSING    REFUSING
 UNSUBSCRIBE   .         IDLE     IDLE     IDLE      IDLE       IDLE      IDLE       IDLE         IDLE
 START         STARTING  STARTING STARTING .         .          .         .          .            .
 START_MERGE   MERGING   MERGING  MERGING  .         .          .         .          .            .
@@ -70,7 +70,7 @@ def test_every_plan():
 
 @pytest.mark.parametrize("state", sorted(HOLDING, key=str))
 def test_no_sequence_of_events_lets_a_new_message_pass_the_held_ones(state):
-    ends = {IntakeEvent.RECOVERED, IntakeEvent.REJECT, IntakeEvent.UNSUBSCRIBE}
+    ends = {IntakeEvent.RECOVERED, IntakeEvent.REFUSE, IntakeEvent.UNSUBSCRIBE}
     assert reachable(state, set(IntakeEvent) - ends) <= HOLDING
 
 

@@ -1,12 +1,13 @@
 """The states of a replica's intake from NATS, and the plan with which a new leader takes over.
 
-`broker/partitions/replica/intake.py` carries these out. The state alone determines what happens to a message:
+`broker/partitions/replica/nats_intake.py` carries these out. The state alone determines what happens to a
+message:
 
 | state | the replica | a message is |
 |---|---|---|
 | `IDLE` | has no subscriptions | |
 | `LISTENING` | follows | held by the standby until the log has it, or dropped if its publisher will retry |
-| `REJECTING` | is named leader, but has no usable log | refused |
+| `REFUSING` | is named leader, but has no usable log | refused |
 | `STARTING` | is taking over | queued behind the messages that the old leader holds |
 | `MERGING` | is taking over, and may receive the same messages as the old leader | held by the standby |
 | `RECOVERING` | leads, and may lack older messages | held by the standby |
@@ -19,7 +20,7 @@ Invariants:
 - A takeover counts as free of gaps only if it is the partition's first, or if the old leader passes on the
   messages that it holds.
 
-Tests: tests/core/replication/test_intake.py.
+Tests: tests/core/replication/test_nats_intake.py.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from typing import NamedTuple
 class IntakeState(Enum):
     IDLE = auto()
     LISTENING = auto()
-    REJECTING = auto()
+    REFUSING = auto()
     STARTING = auto()
     MERGING = auto()
     RECOVERING = auto()
@@ -43,7 +44,7 @@ class IntakeState(Enum):
 
 class IntakeEvent(Enum):
     LISTEN = auto()
-    REJECT = auto()
+    REFUSE = auto()
     UNSUBSCRIBE = auto()
     START = auto()
     START_MERGE = auto()
@@ -58,7 +59,7 @@ class IntakeEvent(Enum):
 
 
 _S = IntakeState
-NOT_LEADING = frozenset({_S.IDLE, _S.LISTENING, _S.REJECTING})
+NOT_LEADING = frozenset({_S.IDLE, _S.LISTENING, _S.REFUSING})
 LEADING = frozenset(IntakeState) - NOT_LEADING
 # The states in which the sink queues messages unchanged, and those in which a leader's standby holds them.
 QUEUEING = frozenset({_S.STARTING, _S.TRANSFERRING})
@@ -67,7 +68,7 @@ HOLDING = frozenset({_S.MERGING, _S.RECOVERING, _S.BLOCKED})
 # An event changes nothing in a state that its row does not list.
 _TRANSITIONS: Mapping[IntakeEvent, Mapping[IntakeState, IntakeState]] = {
     IntakeEvent.LISTEN: {_S.IDLE: _S.LISTENING},
-    IntakeEvent.REJECT: dict.fromkeys({_S.IDLE, *LEADING}, _S.REJECTING),
+    IntakeEvent.REFUSE: dict.fromkeys({_S.IDLE, *LEADING}, _S.REFUSING),
     IntakeEvent.UNSUBSCRIBE: dict.fromkeys(IntakeState, _S.IDLE),
     IntakeEvent.START: dict.fromkeys(NOT_LEADING, _S.STARTING),
     IntakeEvent.START_MERGE: dict.fromkeys(NOT_LEADING, _S.MERGING),

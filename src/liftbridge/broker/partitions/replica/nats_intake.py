@@ -1,6 +1,6 @@
 """The intake of a replica: the one owner of its NATS subscriptions, its standby and its open gap.
 
-`core/replication/intake.py` has the states and their transitions. The replica and its roles report what
+`core/replication/nats_intake.py` has the states and their transitions. The replica and its roles report what
 happens to them, and `broker/partitions/leadership` drives the steps that involve other servers.
 
 Invariants:
@@ -31,13 +31,20 @@ from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.partitions.replica.subscribing import (
     adjust,
-    describe_refusals,
+    describe_subscription_errors,
     listening_rules,
     new_queue_group,
-    set_refusal_problems,
+    set_subscription_problems,
 )
 from liftbridge.broker.replication.held_messages import OVERFLOWED, EndedLeadership
-from liftbridge.core.replication.intake import HOLDING, LEADING, QUEUEING, IntakeEvent, IntakeState, after
+from liftbridge.core.replication.nats_intake import (
+    HOLDING,
+    LEADING,
+    QUEUEING,
+    IntakeEvent,
+    IntakeState,
+    after,
+)
 from liftbridge.log import ReceivedBatches
 from liftbridge.native._wire import (
     BatchCommitter,
@@ -184,9 +191,13 @@ class NatsIntake:
         return self.subscriptions is not None and self.subscriptions.active
 
     @property
-    def refusal(self) -> str:
+    def subscription_error(self) -> str:
         """Why NATS refuses some of the subjects; empty if it does not."""
-        return "" if self.subscriptions is None else max(describe_refusals(self.replica, self.subscriptions))
+        return (
+            ""
+            if self.subscriptions is None
+            else max(describe_subscription_errors(self.replica, self.subscriptions))
+        )
 
     @property
     def complete_standby(self) -> Standby | None:
@@ -293,7 +304,7 @@ class NatsIntake:
                 self.unsubscribe()
         if not is_named_leader:
             self._leave_gap()
-            if self.state is IntakeState.REJECTING:
+            if self.state is IntakeState.REFUSING:
                 self.unsubscribe()
         if follows:
             self.listen()
@@ -305,7 +316,7 @@ class NatsIntake:
             self.listen()
         elif self.subscriptions is not None:
             adjust(self.replica, self.subscriptions)
-            self._report_refusals()
+            self._report_subscription_errors()
 
     def interrupt(self, since_ns: int, *, was_silent: bool) -> None:
         """Handle the end of a link to NATS, which has delivered everything until `since_ns`."""
@@ -329,10 +340,10 @@ class NatsIntake:
         if self._sink is not None:
             self.replica.send_refusals(self._sink)
 
-    def _report_refusals(self) -> None:
+    def _report_subscription_errors(self) -> None:
         """Report the subjects that NATS refuses to a leader. The connection keeps retrying them."""
         subscriptions = self.subscriptions if self.state in LEADING else None
-        if subscriptions is not None and set_refusal_problems(self.replica, subscriptions):
+        if subscriptions is not None and set_subscription_problems(self.replica, subscriptions):
             self.begin_gap(self._stored_until(), "NATS refused a subscription of its leader")
 
     # -- no-ack messages and gaps ------------------------------------------------------------------------
@@ -391,7 +402,7 @@ class NatsIntake:
         """End the open gap if this leader is receiving and storing all messages again."""
         if self.coverage.open is None or self.state not in (IntakeState.STORING, IntakeState.TRANSFERRING):
             return
-        if self.refusal:
+        if self.subscription_error:
             self.coverage.record_ahead(is_reported=self.gets_no_ack)
         elif self.replica.services.ingest.connection.is_intact and not write_problem:
             self.end_gap("" if self.has_listeners else self.coverage.why_unheard())
@@ -425,12 +436,12 @@ class NatsIntake:
             subscriptions = self._subscribe(replica.make_sink(self))
             self._transition(IntakeEvent.LISTEN)
             subscriptions.set_optional(is_optional=True)
-            subscriptions.start(self._on_listener_refusal)
+            subscriptions.start(self._on_subscription_errors_changed)
             self.watch()
         if self.standby is not None:
             self.standby.state.follow(replica.metadata.leader_epoch)
 
-    def _on_listener_refusal(self) -> None:
+    def _on_subscription_errors_changed(self) -> None:
         """Reset the standby when NATS refuses a subject or accepts it again. It is not aligned in between."""
         if self.state is IntakeState.LISTENING and self.standby is not None:
             self.standby.reset()
@@ -470,24 +481,26 @@ class NatsIntake:
         if self.standby is not None and (missed := self.standby.commit()) is not None:
             self.coverage.report(*missed, _ONLY_FOLLOWER)
 
-    # -- rejecting ---------------------------------------------------------------------------------------
+    # -- refusing ----------------------------------------------------------------------------------------
 
-    def reject(self, reason: Reason, cause: str) -> None:
+    def refuse_messages(self, reason: Reason, cause: str) -> None:
         """Refuse the queued messages and all later ones. This has no effect on a follower."""
         if self._sink is not None and self.state is not IntakeState.LISTENING:
             self._sink.readonly = True
             self._sink.refusal = reason, cause
-            self._transition(IntakeEvent.REJECT)
+            self._transition(IntakeEvent.REFUSE)
             self._committer = None
             if self.standby is not None:
                 self.standby.reset()
 
-    async def subscribe_to_reject(self, cause: str) -> None:
-        """Subscribe so that publishers get negative acks instead of a timeout. Refusals of NATS are ignored,
-        because the unusable log is the more severe problem."""
+    async def subscribe_to_refuse(self, cause: str) -> None:
+        """Subscribe so that publishers get negative acks instead of a timeout.
+
+        Subscription errors are ignored, because the unusable log is the more severe problem.
+        """
         self.unsubscribe()
         subscriptions = self._subscribe(self.replica.make_sink(self))
-        self.reject(Reason.UNKNOWN, cause)
+        self.refuse_messages(Reason.UNKNOWN, cause)
         await subscriptions.begin(lambda: None)
 
     def begin_offline_gap(self) -> None:
@@ -520,8 +533,8 @@ class NatsIntake:
         self.coverage.show_recorded()
         if self.gets_no_ack:
             self.activate()
-        await subscriptions.begin(self._report_refusals)
-        self._report_refusals()
+        await subscriptions.begin(self._report_subscription_errors)
+        self._report_subscription_errors()
         if self.state in LEADING and not self.replica.services.ingest.connection.is_intact:
             self.begin_gap(self._stored_until(), _LOST_NATS)
 
@@ -587,7 +600,7 @@ class NatsIntake:
 
     def recovered(self) -> None:
         self._transition(IntakeEvent.RECOVERED)
-        self._report_refusals()
+        self._report_subscription_errors()
 
     def store_held_now(self) -> None:
         """Store the held messages without asking a listener, because this leader is about to stop storing."""
