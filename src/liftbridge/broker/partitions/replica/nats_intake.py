@@ -73,8 +73,8 @@ MIN_LISTENING_SECONDS = 10.0
 QUICK_ROUNDS = 6
 _CANNOT_WRITE = "its leader could not write"
 _ONLY_FOLLOWER = (
-    "NATS has delivered messages to a follower that the leader has not stored; they are older than that "
-    "period if a NATS server has hung"
+    "NATS has delivered messages to a follower that the leader has not stored; if a NATS server hung, they "
+    "may have been published earlier"
 )
 _LOST_NATS = "its leader had lost the connection to NATS"
 
@@ -192,12 +192,11 @@ class NatsIntake:
 
     @property
     def subscription_error(self) -> str:
-        """Why NATS refuses some of the subjects; empty if it does not."""
-        return (
-            ""
-            if self.subscriptions is None
-            else max(describe_subscription_errors(self.replica, self.subscriptions))
-        )
+        """Why NATS refuses a subject, or "". The subject that gRPC publishers need comes before others."""
+        if self.subscriptions is None:
+            return ""
+        main_error, other_errors = describe_subscription_errors(self.replica, self.subscriptions)
+        return main_error or other_errors
 
     @property
     def complete_standby(self) -> Standby | None:
