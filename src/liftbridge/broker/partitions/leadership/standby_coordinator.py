@@ -339,7 +339,7 @@ class StandbyCoordinator:
     def _attend_leader(self, intake: NatsIntake, standby: Standby, flushed: float) -> list[str]:
         """Free the memory that a leader's last recovery has used, and return the replicas to invite."""
         standby.state.sample(flushed, trio.current_time())
-        intake.shrink_standby()
+        intake.director.shrink_standby()
         if not (intake.has_listeners and intake.may_need_listeners):
             return []
         due = flushed - INVITATION_INTERVAL

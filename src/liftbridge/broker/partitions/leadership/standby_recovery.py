@@ -187,13 +187,13 @@ class StandbyRecovery:
         self._check()
         recovered: list[tuple[int, bytes]] = []
         self._buffer.recovered = recovered
-        self._intake.cancel_held(messages)
+        self._intake.director.cancel_held(messages)
         self._buffer.recovered = None
         if matches := without_newer(self._buffer.matches(self._stored_position), recovered):
             self._stored_position = matches[-1][1] + 1
         if awaited := self._buffer.take_awaited(self._stored_position):
             messages = b"".join(interleave(recovered, matches, awaited))
-        self._intake.store_recovered(messages)
+        self._intake.director.store_recovered(messages)
         self._check()
 
     async def _ask_any(
@@ -235,7 +235,7 @@ class StandbyRecovery:
         self._standby.prepare_replay()
         while True:
             messages = self._buffer.take(self._buffer.position, STEP_BYTES)
-            self._intake.store_recovered(messages)
+            self._intake.director.store_recovered(messages)
             self._check()
             if len(messages) < STEP_BYTES:
                 return

@@ -4,7 +4,7 @@
 happens to them, and `broker/partitions/leadership` drives the steps that involve other servers.
 
 Invariants:
-- Only `_transition` changes the state, and only `_configure_sink` tells the sink what to do with messages.
+- Only `_transition` changes the state, and the intake changes its sink only through `sink_director.py`.
 - A leader that may have missed messages has an open gap until it is filled or recorded (`coverage.py`).
 - After an interruption, subscriptions are in a new queue group, unless that is a load-balance group.
 - After anything that could make its buffer wrong, a listener starts over with new subscriptions. It therefore
@@ -15,7 +15,6 @@ Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cl
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -28,6 +27,7 @@ from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptio
 from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP, SharedSubscriptions
 from liftbridge.broker.partitions.replica.coverage import DEAD_MEMBER_NS, GAP_MARGIN, Coverage
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
+from liftbridge.broker.partitions.replica.sink_director import SinkDirector
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.partitions.replica.subscribing import (
     adjust,
@@ -48,23 +48,11 @@ from liftbridge.core.replication.nats_intake import (
 from liftbridge.log import ReceivedBatches
 from liftbridge.native._wire import (
     BatchCommitter,
-    NatsParser,
     PartitionSink,
-    ProtocolError,
     StandbyMemory,
-    StandbyMode,
 )
 from liftbridge.protocol.reasons import Reason
 
-_STANDBY_MODES = {
-    IntakeState.LISTENING: StandbyMode.STANDBY_FOLLOW,
-    IntakeState.MERGING: StandbyMode.STANDBY_HOLD_ALL,
-    IntakeState.RECOVERING: StandbyMode.STANDBY_HOLD_ALL,
-    IntakeState.BLOCKED: StandbyMode.STANDBY_HOLD_NO_ACK,
-    # NATS may still deliver messages that were already recovered from a listener, and they must be dropped.
-    IntakeState.STORING: StandbyMode.STANDBY_LEAD,
-    IntakeState.TRANSFERRING: StandbyMode.STANDBY_LEAD,
-}
 # Followers stop listening once a stream has stored this many messages, divided among its partitions, since
 # its last no-ack message, provided that `MIN_LISTENING_SECONDS` have also passed.
 MAX_MESSAGES_SINCE_NO_ACK = 1_000_000
@@ -77,8 +65,6 @@ _ONLY_FOLLOWER = (
     "may have been published earlier"
 )
 _LOST_NATS = "its leader had lost the connection to NATS"
-
-logger = logging.getLogger("liftbridge.partition")
 
 
 @dataclass(eq=False)
@@ -108,6 +94,7 @@ class NatsIntake:
     """What one replica does with the messages on its subjects.
 
     Attributes:
+        director: has the sink, and passes held messages through it.
         standby: exists while the stream gets no-ack messages, and during a merge.
         is_first: whether this replica is about to be the first leader of a new, resumed or promoted
             partition.
@@ -115,13 +102,11 @@ class NatsIntake:
     """
 
     __slots__ = (
-        "_committer",
         "_last_no_ack",
-        "_refused_at_hold",
         "_registry",
         "_rules",
-        "_sink",
         "coverage",
+        "director",
         "is_first",
         "is_storing",
         "recovery_generation",
@@ -141,10 +126,8 @@ class NatsIntake:
         self.recovery_generation = 0
         self._registry = registry
         self.subscriptions: NatsSubscriptions | None = None
-        self._sink: PartitionSink | None = None
-        self._committer: BatchCommitter | None = None  # of a leader
+        self.director = SinkDirector(self)
         self._rules: tuple[object, ...] = ()  # the `listening_rules` when it began to listen
-        self._refused_at_hold = 0
         self._last_no_ack = 0, 0.0  # the end of the log and the time, for `may_need_listeners`
 
     def __str__(self) -> str:
@@ -209,41 +192,20 @@ class NatsIntake:
     def _transition(self, *events: IntakeEvent, before_queued: bytes = b"") -> None:
         """Change the state. If that ends queueing, replay `before_queued` and then the queued messages."""
         before = self.state
-        sink = self._sink
         stored_until = self._stored_until()
         for event in events:
             self.state = after(self.state, event)
             self.is_storing = self.state is IntakeState.STORING
-        if self.state in QUEUEING and before not in QUEUEING and sink is not None:
-            self._refused_at_hold = sink.counts.messages_refused
+        if self.state in QUEUEING and before not in QUEUEING:
+            self.director.begin_queueing()
         if self.state in HOLDING and before not in HOLDING and self.standby is not None:
             self.standby.begin_holding(stored_until)
             self.watch()
-        self._configure_sink()
-        if before in QUEUEING and self.state not in QUEUEING and sink is not None:
-            if sink.counts.messages_refused > self._refused_at_hold:
+        self.director.configure()
+        if before in QUEUEING and self.state not in QUEUEING:
+            if self.director.has_queue_overflowed:
                 self.begin_gap(self.replica.log.last_timestamp, OVERFLOWED)
-            self._replay(before_queued + sink.take_held())
-
-    def _configure_sink(self, *, bypass: bool = False, as_records: bool = False) -> None:
-        """Make the sink treat messages as the state demands.
-
-        Two options serve replays. With `bypass`, messages are stored without passing through the standby.
-        With `as_records`, they are not stored, and only cancel identical messages in the standby.
-        """
-        sink = self._sink
-        standby = self.standby
-        mode = _STANDBY_MODES.get(self.state)
-        if sink is None:
-            return
-        sink.holding = self.state in QUEUEING
-        if standby is None or mode is None or bypass:
-            sink.standby = None
-        else:
-            standby.buffer.mode = StandbyMode.STANDBY_RECORD if as_records else mode
-            sink.standby = standby.buffer if standby.buffer.size or mode != StandbyMode.STANDBY_LEAD else None
-        needs_callback = self.state in LEADING and not (standby is not None and standby.must_announce)
-        sink.on_no_ack = self.announce_no_ack if needs_callback else None
+            self.director.replay_queued(before_queued)
 
     def _subscribe(self, sink: PartitionSink, group: str = "") -> NatsSubscriptions:
         """Deliver messages to `sink`, on the present subscriptions if there are any.
@@ -266,24 +228,17 @@ class NatsIntake:
         subscriptions.set_sink(sink)
         subscriptions.set_group(group or subscriptions.group)
         subscriptions.set_optional(is_optional=False)
-        self._release_sink()
         self.subscriptions = subscriptions
-        self._sink = sink
+        self.director.set_sink(sink)
         adjust(replica, subscriptions)
         return subscriptions
-
-    def _release_sink(self) -> None:
-        if self._sink is not None:
-            self._sink.standby = None
-            self._sink.on_no_ack = None
-            self._sink = None
 
     def unsubscribe(self) -> None:
         """Stop receiving immediately, and forget all held messages."""
         if self.subscriptions is not None:
             self.subscriptions.end()
-        self._release_sink()
-        self.subscriptions = self._committer = None
+        self.director.set_sink(None)
+        self.subscriptions = self.director.committer = None
         self._transition(IntakeEvent.UNSUBSCRIBE)
         if self.standby is not None:
             self.standby.reset()
@@ -336,8 +291,8 @@ class NatsIntake:
 
     def on_messages(self) -> None:
         """Send the negative acks of a sink that belongs to no leader. The NATS connection calls this."""
-        if self._sink is not None:
-            self.replica.send_refusals(self._sink)
+        if self.director.sink is not None:
+            self.replica.send_refusals(self.director.sink)
 
     def _report_subscription_errors(self) -> None:
         """Report the subjects that NATS refuses to a leader. The connection keeps retrying them."""
@@ -377,7 +332,7 @@ class NatsIntake:
         if self.standby is None or not self.standby.must_announce:
             return False
         self.standby.must_announce = False
-        self._configure_sink()
+        self.director.configure()
         return True
 
     def deactivate(self) -> None:
@@ -385,7 +340,7 @@ class NatsIntake:
         if self.state is IntakeState.LISTENING:
             self.unsubscribe()
         self.standby = None
-        self._configure_sink()
+        self.director.configure()
 
     def begin_gap(self, since_ns: int, reason: str, *, lasts_ns: int = 0) -> None:
         """Open a gap, or extend the open one, unless the partition refuses all messages anyway."""
@@ -484,11 +439,10 @@ class NatsIntake:
 
     def refuse_messages(self, reason: Reason, cause: str) -> None:
         """Refuse the queued messages and all later ones. This has no effect on a follower."""
-        if self._sink is not None and self.state is not IntakeState.LISTENING:
-            self._sink.readonly = True
-            self._sink.refusal = reason, cause
+        if self.director.sink is not None and self.state is not IntakeState.LISTENING:
+            self.director.refuse_all(reason, cause)
             self._transition(IntakeEvent.REFUSE)
-            self._committer = None
+            self.director.committer = None
             if self.standby is not None:
                 self.standby.reset()
 
@@ -514,8 +468,8 @@ class NatsIntake:
     def lead_without_nats(self, committer: BatchCommitter) -> None:
         """Begin to lead a mirror, or a paused partition."""
         self.unsubscribe()
-        self._committer = committer
-        self._sink = committer.sink
+        self.director.committer = committer
+        self.director.set_sink(committer.sink)
         self._transition(IntakeEvent.START, IntakeEvent.STARTED)
 
     async def start(self, committer: BatchCommitter, event: IntakeEvent, group: str) -> None:
@@ -525,7 +479,7 @@ class NatsIntake:
         if self.state is IntakeState.LISTENING and event is not IntakeEvent.START_MERGE:
             self.unsubscribe()
         subscriptions = self._subscribe(committer.sink, group)
-        self._committer = committer
+        self.director.committer = committer
         self.is_first = False
         self._last_no_ack = self.replica.log.next_offset, trio.current_time()
         self._transition(event)
@@ -543,8 +497,8 @@ class NatsIntake:
             self._transition(IntakeEvent.STARTED)
             if inherited:
                 self.standby.prepare_replay()
-                self.cancel_held(inherited)
-                self.store_recovered(self.standby.take_older(is_whole=is_whole) + inherited)
+                self.director.cancel_held(inherited)
+                self.director.store_recovered(self.standby.take_older(is_whole=is_whole) + inherited)
         elif self.has_listeners:  # only a listener knows the order across the two leaders
             self._transition(IntakeEvent.STARTED, IntakeEvent.FALL_BEHIND, before_queued=inherited)
         else:
@@ -557,8 +511,8 @@ class NatsIntake:
 
     def fall_behind(self) -> None:
         """Hold new messages until those of a listener are stored, if this replica leads and has listeners."""
-        if self._committer is not None:
-            self._committer.complete_batch()
+        if self.director.committer is not None:
+            self.director.committer.complete_batch()
         self._begin_recovery(IntakeEvent.FALL_BEHIND)
 
     def on_write_failed(self) -> None:
@@ -578,24 +532,10 @@ class NatsIntake:
 
     def set_write_problem(self, problem: str) -> None:
         """While a recovering leader cannot write, refuse the messages whose publishers will retry."""
-        if self.state in HOLDING and self._sink is not None:
-            if problem and not self._sink.readonly:
-                self._sink.refusal = Reason.UNKNOWN, problem
+        if self.state in HOLDING and self.director.sink is not None:
+            if problem:
+                self.director.explain_write_problem(problem)
             self._transition(IntakeEvent.WRITE_FAILED if problem else IntakeEvent.WRITABLE)
-
-    def cancel_held(self, messages: bytes) -> None:
-        """Cancel the standby's copies of `messages`, which come from another server and will be stored."""
-        assert self.standby is not None, f"{self} recovers nothing"
-        self.standby.buffer.record_offset = self.replica.log.next_offset
-        self._configure_sink(as_records=True)
-        self._replay(messages)
-        self._configure_sink()
-
-    def store_recovered(self, messages: bytes) -> None:
-        """Store messages without offering them to the standby. If a write fails, the rest is dropped."""
-        self._configure_sink(bypass=True)
-        self._replay(messages, stop_at_failure=True)
-        self._configure_sink()
 
     def recovered(self) -> None:
         self._transition(IntakeEvent.RECOVERED)
@@ -612,41 +552,17 @@ class NatsIntake:
             self.coverage.discard()
         if self.state is IntakeState.RECOVERING:
             standby.prepare_replay()
-            self.store_recovered(standby.buffer.take(standby.buffer.position, standby.buffer.size + 1))
+            self.director.store_recovered(
+                standby.buffer.take(standby.buffer.position, standby.buffer.size + 1)
+            )
             self.recovered()
-
-    def shrink_standby(self) -> None:
-        """Free the standby's entries for recognizing late copies of the recovered messages."""
-        if self.standby is not None:
-            self.standby.buffer.release(0)
-            self._configure_sink()
-
-    def _replay(self, messages: bytes, *, stop_at_failure: bool = False) -> None:
-        """Pass messages, encoded in the NATS protocol, through the leader's sink and append them."""
-        committer = self._committer
-        generation = self.recovery_generation
-        if not messages or committer is None:
-            return
-        parser = NatsParser(len(messages))
-        parser.attach(1, committer.sink)
-        parser.feed(messages)
-        try:
-            while parser.parse(self.replica.services.clock()):
-                committer.append()
-                if stop_at_failure and self.recovery_generation != generation:
-                    break
-        except ProtocolError as error:
-            logger.warning("%s: the messages that the previous leader held are lost: %s", self, error)
-        parser.take_touched()
-        committer.append()
-        self.replica.send_refusals(committer.sink)
 
     # -- the end of a leadership -------------------------------------------------------------------------
 
     def begin_transfer(self) -> bool:
         """Queue new messages for the next leader. Returns False if this one is not storing them."""
-        if self._committer is not None and self.is_subscribed:
-            self._committer.append()
+        if self.director.committer is not None and self.is_subscribed:
+            self.director.committer.append()
             if self.state is IntakeState.STORING:
                 self._transition(IntakeEvent.TRANSFER)
                 return True
@@ -677,7 +593,7 @@ class NatsIntake:
             release=subscriptions.release,
             epoch=replica.log.last_epoch,
             next_offset=replica.log.next_offset,
-            refused=self._refused_at_hold,
+            refused=self.director.refused_before_queueing,
             unreported=self.coverage.unreported,
             successor=replica.metadata.leader,
             record_loss=None

@@ -134,9 +134,9 @@ class Standby:
     def take_older(self, *, is_whole: bool) -> bytes:
         """Remove and return the messages that must be stored before those that the old leader has sent.
 
-        The caller has just passed the old leader's messages to `NatsIntake.cancel_held`. If the old leader's
-        buffer is complete (`is_whole`), anything among them that only we received was in its uncommitted
-        tail. Replay that first too.
+        The caller has just passed the old leader's messages to `SinkDirector.cancel_held`. If the old
+        leader's buffer is complete (`is_whole`), anything among them that only we received was in its
+        uncommitted tail. Replay that first too.
         """
         if not self.state.is_complete:
             return b""
