@@ -1,6 +1,7 @@
 """Every transition of the intake, and every plan for a takeover."""
 
 import itertools
+from contextlib import suppress
 
 import pytest
 
@@ -8,6 +9,7 @@ from liftbridge.core.replication.nats_intake import (
     HOLDING,
     LEADING,
     QUEUEING,
+    ImpossibleEventError,
     IntakeEvent,
     IntakeState,
     Listening,
@@ -16,20 +18,20 @@ from liftbridge.core.replication.nats_intake import (
     plan_takeover,
 )
 
-# A column for each state, in the order of `IntakeState`. A dot is an unchanged state.
+# A column for each state, in the order of `IntakeState`. A dot is an unchanged state, and `!` cannot happen.
 TRANSITIONS = """
-LISTEN        LISTENING .        .        .         .          .         .          .            .
-REFUSE        REFUSING .        .        REFUSING REFUSING  REFUSING REFUSING  REFUSING    REFUSING
-UNSUBSCRIBE   .         IDLE     IDLE     IDLE      IDLE       IDLE      IDLE       IDLE         IDLE
-START         STARTING  STARTING STARTING .         .          .         .          .            .
-START_MERGE   MERGING   MERGING  MERGING  .         .          .         .          .            .
-STARTED       .         .        .        STORING   RECOVERING .         .          .            .
-FALL_BEHIND   .         .        .        .         .          .         .          RECOVERING   RECOVERING
-WRITE_FAILED  .         .        .        .         .          BLOCKED   .          BLOCKED      BLOCKED
-WRITABLE      .         .        .        .         .          .         RECOVERING .            .
-RECOVERED     .         .        .        .         .          STORING   .          .            .
-TRANSFER      .         .        .        .         .          .         .          TRANSFERRING .
-RESUME        .         .        .        .         .          .         .          .            STORING
+LISTEN        LISTENING !        !        !        !          !        !          !            !
+REFUSE        REFUSING  !        .        REFUSING REFUSING   REFUSING REFUSING   REFUSING     REFUSING
+UNSUBSCRIBE   .         IDLE     IDLE     IDLE     IDLE       IDLE     IDLE       IDLE         IDLE
+START         STARTING  STARTING STARTING !        !          !        !          !            !
+START_MERGE   MERGING   MERGING  MERGING  !        !          !        !          !            !
+STARTED       .         .        .        STORING  RECOVERING !        !          !            !
+FALL_BEHIND   .         .        .        .        .          .        .          RECOVERING   RECOVERING
+WRITE_FAILED  !         !        !        .        .          BLOCKED  .          BLOCKED      BLOCKED
+WRITABLE      !         !        !        !        .          .        RECOVERING !            !
+RECOVERED     .         .        .        !        !          STORING  .          .            .
+TRANSFER      .         .        .        !        !          .        .          TRANSFERRING .
+RESUME        .         .        .        .        .          .        .          .            STORING
 """
 # A column for each value of `Listening`.
 PLANS = """
@@ -46,18 +48,31 @@ def cells(table, rows, columns):
     return [(row, *cell) for row in rows for cell in zip(columns, lines[row.name], strict=True)]
 
 
+def successors(state, events):
+    for event in events:
+        with suppress(ImpossibleEventError):
+            yield after(state, event)
+
+
 def reachable(start, events):
-    found, pending = {start}, [start]
+    states, pending = {start}, [start]
     while pending:
-        new = {after(pending[-1], event) for event in events} - found
+        new = set(successors(pending[-1], events)) - states
         pending[-1:] = new
-        found |= new
-    return found
+        states |= new
+    return states
 
 
 def test_every_transition():
     for event, state, expected in cells(TRANSITIONS, IntakeEvent, IntakeState):
-        assert after(state, event) is (state if expected == "." else IntakeState[expected]), (state, event)
+        if expected == "!":
+            with pytest.raises(ImpossibleEventError, match=f"{event.name} while it is {state.name}"):
+                after(state, event)
+        else:
+            assert after(state, event) is (state if expected == "." else IntakeState[expected]), (
+                state,
+                event,
+            )
 
 
 def test_every_plan():

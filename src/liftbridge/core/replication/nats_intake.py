@@ -65,26 +65,46 @@ LEADING = frozenset(IntakeState) - NOT_LEADING
 QUEUEING = frozenset({_S.STARTING, _S.TRANSFERRING})
 HOLDING = frozenset({_S.MERGING, _S.RECOVERING, _S.BLOCKED})
 
-# An event changes nothing in a state that its row does not list.
+
+def _unchanged(*states: IntakeState) -> dict[IntakeState, IntakeState]:
+    return {state: state for state in states}
+
+
+_ALL = frozenset(IntakeState)
+_TAKING_OVER = frozenset({_S.STARTING, _S.MERGING})
+
+# An event cannot happen in a state that its row does not list, and the comments say why.
 _TRANSITIONS: Mapping[IntakeEvent, Mapping[IntakeState, IntakeState]] = {
+    # The intake checks the state immediately before these four.
     IntakeEvent.LISTEN: {_S.IDLE: _S.LISTENING},
-    IntakeEvent.REFUSE: dict.fromkeys({_S.IDLE, *LEADING}, _S.REFUSING),
-    IntakeEvent.UNSUBSCRIBE: dict.fromkeys(IntakeState, _S.IDLE),
+    IntakeEvent.REFUSE: dict.fromkeys(_ALL - {_S.LISTENING}, _S.REFUSING),
+    IntakeEvent.WRITE_FAILED: _unchanged(*_TAKING_OVER) | dict.fromkeys(LEADING - _TAKING_OVER, _S.BLOCKED),
+    IntakeEvent.WRITABLE: _unchanged(*HOLDING) | {_S.BLOCKED: _S.RECOVERING},
+    # Each leadership starts once, and its end unsubscribes. A start that fails is still followed by STARTED.
     IntakeEvent.START: dict.fromkeys(NOT_LEADING, _S.STARTING),
     IntakeEvent.START_MERGE: dict.fromkeys(NOT_LEADING, _S.MERGING),
-    IntakeEvent.STARTED: {_S.STARTING: _S.STORING, _S.MERGING: _S.RECOVERING},
-    IntakeEvent.FALL_BEHIND: dict.fromkeys((_S.STORING, _S.TRANSFERRING), _S.RECOVERING),
-    IntakeEvent.WRITE_FAILED: dict.fromkeys((_S.STORING, _S.TRANSFERRING, _S.RECOVERING), _S.BLOCKED),
-    IntakeEvent.WRITABLE: {_S.BLOCKED: _S.RECOVERING},
-    IntakeEvent.RECOVERED: {_S.RECOVERING: _S.STORING},
-    IntakeEvent.TRANSFER: {_S.STORING: _S.TRANSFERRING},
-    IntakeEvent.RESUME: {_S.TRANSFERRING: _S.STORING},
+    IntakeEvent.STARTED: _unchanged(*NOT_LEADING) | {_S.STARTING: _S.STORING, _S.MERGING: _S.RECOVERING},
+    # These two follow a check of the state and an append. That may fail, but it begins no takeover.
+    IntakeEvent.RECOVERED: _unchanged(*_ALL - _TAKING_OVER) | {_S.RECOVERING: _S.STORING},
+    IntakeEvent.TRANSFER: _unchanged(*_ALL - _TAKING_OVER) | {_S.STORING: _S.TRANSFERRING},
+    # These can happen at any time.
+    IntakeEvent.UNSUBSCRIBE: dict.fromkeys(_ALL, _S.IDLE),
+    IntakeEvent.FALL_BEHIND: _unchanged(*_ALL) | dict.fromkeys((_S.STORING, _S.TRANSFERRING), _S.RECOVERING),
+    IntakeEvent.RESUME: _unchanged(*_ALL) | {_S.TRANSFERRING: _S.STORING},
 }
 
 
+class ImpossibleEventError(RuntimeError):
+    """An intake got an event that cannot happen in its state, which is a bug."""
+
+
 def after(state: IntakeState, event: IntakeEvent) -> IntakeState:
-    """Return the state that follows an event."""
-    return _TRANSITIONS[event].get(state, state)
+    """Return the state that follows an event. Raises ImpossibleEventError."""
+    if state not in _TRANSITIONS[event]:
+        raise ImpossibleEventError(
+            f"the intake from NATS cannot handle {event.name} while it is {state.name}"
+        )
+    return _TRANSITIONS[event][state]
 
 
 class Predecessor(Enum):
