@@ -186,10 +186,10 @@ class ReplicaLifecycle:
                         await trio.sleep_forever()
                     await self._retries.retry(partition, role.try_to_write)
                 elif (seconds := seconds_until_idle(partition)) == inf:
-                    await partition.wait_for_change()
+                    await partition.task_wakeup.wait()
                 elif seconds > 0:
                     with trio.move_on_after(seconds):
-                        await partition.wait_for_change()
+                        await partition.task_wakeup.wait()
                 else:
                     await self._autopause.request(partition)
         finally:
@@ -223,7 +223,7 @@ class ReplicaLifecycle:
             role.follow()
             self._set_ready(partition)
             while role.nursery is not None:
-                await partition.wait_for_change()
+                await partition.task_wakeup.wait()
         finally:
             role.end()  # stop fetching too: a log truncation would need the cancelled nursery
 
@@ -263,7 +263,7 @@ class ReplicaLifecycle:
                         await partition.intake.subscribe_to_refuse(str(offline.problem))
                 else:
                     partition.set_ready()
-                    await partition.wait_for_change()
+                    await partition.task_wakeup.wait()
 
     async def _reopen(self, partition: PartitionReplica) -> None:
         """Reopen a failed log, which is the only way to learn what is on disk after a failed fdatasync.

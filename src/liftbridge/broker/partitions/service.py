@@ -39,6 +39,7 @@ from liftbridge.broker.partitions.maintenance.scrubber import LogScrubber
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
+from liftbridge.broker.partitions.replica import following
 from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.streams import ReplicaManager
@@ -251,10 +252,13 @@ class PartitionService(BaseServerService):
                 with contained("cut_off", partition):
                     leader = partition.metadata.leader
                     reason = ""
-                    if problem is not None and not partition.has_contact_since(now - timeouts.lease):
+                    if problem is not None and not following.has_contact_since(
+                        partition, now - timeouts.lease
+                    ):
                         reason = f"may have another leader: {problem}"
                     elif (
-                        leader in unlinked and partition.stalled_for(now) >= timeouts.cut_off + timeouts.lease
+                        leader in unlinked
+                        and following.stalled_for(partition, now) >= timeouts.cut_off + timeouts.lease
                     ):
                         reason = f"is led by {leader}, to which this server has no connection"
                     may_be_stale = is_unfit or leader in unlinked
@@ -434,7 +438,7 @@ class CatchUpProgress:
         replicas = messages = missing = 0
         async for partition in in_slices(self._partitions):
             with contained("monitoring", partition):
-                progress = partition.fill_progress
+                progress = following.fill_progress(partition)
                 if progress is not None:
                     replicas += 1
                     messages += progress[0]

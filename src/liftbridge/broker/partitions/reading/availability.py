@@ -11,7 +11,7 @@ import logging
 import trio
 
 from liftbridge.broker.forwarding.errors import CutOffError, not_leader
-from liftbridge.broker.partitions.replica import candidacy
+from liftbridge.broker.partitions.replica import candidacy, following
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, LogClosedError
 from liftbridge.native._replication import may_be_read
@@ -78,7 +78,7 @@ def serves_member(partition: PartitionReplica, next_offset: int) -> bool:
     Whatever needs a decision is left to the leader: a gap, which it counts as the group's loss, the end of a
     read-only partition, and whether readers prevent an automatic pause.
     """
-    if not (partition.follows_closely and partition.readable) or partition.is_final:
+    if not (following.follows_closely(partition) and partition.readable) or partition.is_final:
         return False
     settings = partition.settings
     if settings.auto_pause_time and settings.auto_pause_disable_if_subscribers:

@@ -27,7 +27,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import trio
@@ -52,6 +52,7 @@ from liftbridge.broker.partitions.replica.problems import PartitionProblems
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies, ReplicaLog
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.partitions.replica.state import ENDED, ReplicaEvent, ReplicaState, after
+from liftbridge.broker.partitions.replica.task_wakeup import TaskWakeup
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
@@ -87,6 +88,8 @@ class PartitionReplica:
     Attributes:
         replica_log: the log and the current role.
         waiters: the tasks that wait until messages are committed, or the state changes.
+        task_wakeup: wakes the replica's task when the state, the settings or a health problem changes, and
+            also when the metadata changes while the replica neither leads nor follows.
         ready: set when the role has started, or when it is clear that it will not start.
         prefix: the encoded stream name and partition id, which are part of each message to subscribers.
         predecessor: the previous leader, if it may have buffered messages for this replica during a transfer.
@@ -104,7 +107,6 @@ class PartitionReplica:
         "_changed",
         "_problems",
         "_services",
-        "_sleeping",
         "_state",
         "closed",
         "closing",
@@ -123,6 +125,7 @@ class PartitionReplica:
         "serves_as_leader",
         "stream",
         "subscribers",
+        "task_wakeup",
         "waiters",
         "was_opened",
     )
@@ -177,7 +180,7 @@ class PartitionReplica:
         self.is_named_leader = is_named_leader
         self.predecessor = ""
         self.intake = NatsIntake(self.replica_log, intakes, is_first=is_new and is_named_leader)
-        self._sleeping: trio.lowlevel.Task | None = None
+        self.task_wakeup = TaskWakeup()
         self._changed = changed
         self._services = services
 
@@ -224,7 +227,8 @@ class PartitionReplica:
         return role if isinstance(role, OfflineRole) else None
 
     @property
-    def _fetcher(self) -> ReplicaFetcher | None:
+    def fetcher(self) -> ReplicaFetcher | None:
+        """What copies the leader's log if this replica follows one, and otherwise None."""
         role = self.replica_log.role
         return role.fetcher if isinstance(role, FollowerRole) else None
 
@@ -240,39 +244,17 @@ class PartitionReplica:
             return True
         if self._state not in (ReplicaState.OPENING, ReplicaState.FOLLOWING):
             return True  # paused, or offline and about to leave the ISR
-        return self._fetcher is not None and self._fetcher.machine.complete
+        return self.fetcher is not None and self.fetcher.machine.complete
 
     @property
     def matches_leader(self) -> bool:
         """Whether this replica leads, or its log is confirmed to be a prefix of the leader's."""
-        return self.leader_role is not None or (self._fetcher is not None and self._fetcher.machine.accepted)
-
-    @property
-    def follows_closely(self) -> bool:
-        """Whether this replica has an intact prefix of its leader's log, and learns of commits at once."""
-        if self._fetcher is None or self.cut_off or self.may_be_stale:
-            return False
-        flaws = PartitionProblemCategory.DAMAGE, PartitionProblemCategory.DIFFERENCE
-        if any(map(self._problems.get, flaws)):
-            return False
-        machine = self._fetcher.machine
-        return self._fetcher.is_served and machine.accepted and self.log.last_epoch == machine.epoch
-
-    @property
-    def fill_progress(self) -> tuple[int, int] | None:
-        """The numbers of committed messages that this follower has and lacks. None if the follower is in the
-        ISR or is not fetching."""
-        fetcher = self._fetcher
-        if self._broker in self.metadata.isr or fetcher is None:
-            return None
-        start, next_offset = self.replica_log.bounds or (0, 0)
-        end = fetcher.machine.committed + 1
-        return max(0, next_offset - start), max(0, end - max(next_offset, fetcher.machine.leader_start))
+        return self.leader_role is not None or (self.fetcher is not None and self.fetcher.machine.accepted)
 
     @property
     def leader_start(self) -> int:
         """The start offset of the leader's log, as far as this follower knows."""
-        return 0 if self._fetcher is None else self._fetcher.machine.leader_start
+        return 0 if self.fetcher is None else self.fetcher.machine.leader_start
 
     @property
     def readable(self) -> bool:
@@ -285,7 +267,7 @@ class PartitionReplica:
             return False
         if not isinstance(self.replica_log.role, FollowerRole):
             return True  # a leader that was just deposed keeps serving its subscribers
-        return self._fetcher is not None and self._fetcher.machine.readable
+        return self.fetcher is not None and self.fetcher.machine.readable
 
     @property
     def is_opening(self) -> bool:
@@ -364,19 +346,6 @@ class PartitionReplica:
         """Whether the leader of this partition subscribes to NATS."""
         return not self.replicates_only and self.stream.mirror is None
 
-    def has_contact_since(self, since: float) -> bool:
-        """Return whether this replica has been in contact with every possible leader since the time `since`.
-
-        If so, it knows the current leader without asking the controller.
-        """
-        if (fetcher := self._fetcher) is not None:
-            return fetcher.is_served and self.replica_log.rivals <= {fetcher.leader}
-        return self.replica_log.followed_at >= since
-
-    def stalled_for(self, now: float) -> float:
-        """Return for how many seconds this replica has followed a leader that does not serve it."""
-        return 0.0 if self._fetcher is None else self._fetcher.stalled_for(now)
-
     # -- problems ----------------------------------------------------------------------------------------
 
     def damage_changed(self, text: str, advice: str = "") -> None:
@@ -437,7 +406,7 @@ class PartitionReplica:
         )
 
     def _problem_changed(self) -> None:
-        self._wake_task()
+        self.task_wakeup.wake()
         self._changed(self)
 
     # -- for the task of the replica ---------------------------------------------------------------------
@@ -449,7 +418,7 @@ class PartitionReplica:
         self.serves_as_leader = self._state is ReplicaState.LEADING
         if before is not self._state and self._state is ReplicaState.OPENING:
             self.clear_ready()
-        self._wake_task()
+        self.task_wakeup.wake()
         if role is not None:
             previous = self.replica_log.role
             self.replica_log.role = role
@@ -466,7 +435,7 @@ class PartitionReplica:
 
     def record_commit(self) -> None:
         """Update the log's entry in the manifest."""
-        fetcher = self._fetcher
+        fetcher = self.fetcher
         is_complete = self.leader_role is not None or (fetcher is not None and fetcher.machine.complete)
         self.replica_log.record_commit(is_complete=is_complete)
 
@@ -504,30 +473,10 @@ class PartitionReplica:
         if self.ready.is_set():
             self.ready = trio.Event()
 
-    def wait_for_change(self) -> Awaitable[None]:
-        """Wait until the state, the settings or a health problem changes. A replica that neither leads
-        nor follows also wakes up when its metadata changes.
-
-        The result must be awaited immediately. This uses Trio's low-level API, because a `trio.Event` and a
-        coroutine would add 1 KiB to each idle replica.
-        """
-        self._sleeping = trio.lowlevel.current_task()
-        return trio.lowlevel.wait_task_rescheduled(self._abort_sleep)  # noqa: ASYNC105
-
-    def _abort_sleep(self, _: object) -> trio.lowlevel.Abort:
-        self._sleeping = None
-        return trio.lowlevel.Abort.SUCCEEDED
-
-    def _wake_task(self) -> None:
-        task = self._sleeping
-        self._sleeping = None
-        if task is not None:
-            trio.lowlevel.reschedule(task)
-
     def stop(self) -> None:
         """Ask the replica's task to close the log. A leader keeps storing messages until then."""
         self.closing = True
-        self._wake_task()
+        self.task_wakeup.wake()
         self.replica_log.role.cancel()
 
     async def wait_if_starting_as_leader(self) -> None:
@@ -574,7 +523,7 @@ class PartitionReplica:
         if isinstance(self.replica_log.role, FollowerRole):
             self.replica_log.role.follow()
         elif self.leader_role is None:
-            self._wake_task()
+            self.task_wakeup.wake()
 
     def _set_metadata(self, stream: StreamRecord, metadata: PartitionRecord) -> None:
         if stream.skips != self.stream.skips:
@@ -602,7 +551,7 @@ class PartitionReplica:
         if self.leader_role is not None:
             self.leader_role.apply_settings()
         self.intake.apply_settings()
-        self._wake_task()
+        self.task_wakeup.wake()
         self.waiters.wake()
 
     def mark_deleted(self) -> None:
