@@ -11,7 +11,7 @@
 
 Import all names from this package. `liftbridge.client.sync` offers the same API without `await`, and
 `liftbridge.client.taskiq` is a broker for taskiq. `errors`, `options` and `values` define the exceptions, the
-settings and the data types. The other modules are private:
+settings and the data types. `lowlevel` is for the server only. The other modules are private:
 
 - `_client`: `Client` and `connect`. `_names` and `_shared_names` list the exported names.
 - `_publish`: single publishes, the pipelined `Publisher`, and sequence numbers for safe retries.
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> Any:
-        """Import the API on first use. This speeds up servers, which need only `_connections`."""
+        """Import the API on first use. This speeds up programs that need only a submodule."""
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         names = import_module("liftbridge.client._names")

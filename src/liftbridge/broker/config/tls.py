@@ -14,8 +14,8 @@ from pathlib import Path
 
 from liftbridge.broker.config.keys import ClusteringConfig, NatsConfig, TlsConfig
 from liftbridge.broker.config.values import ConfigError
-from liftbridge.client._connections.tls import ReloadingSSLContext
 from liftbridge.util.pem_files import load_authorities, load_pair, read_text
+from liftbridge.util.reloading_tls import ReloadingSSLContext
 
 
 def server_ssl_context(tls: TlsConfig) -> ssl.SSLContext | None:

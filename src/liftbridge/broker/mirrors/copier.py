@@ -40,8 +40,8 @@ from liftbridge.broker.mirrors.sources import (
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter, report
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.stream_state.messages import decode_stored
-from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client.errors import DeadlineExceededError, RpcError, UnavailableError
+from liftbridge.client.lowlevel import GrpcClientCall, GrpcClientConnection
 from liftbridge.core.metadata.model import MirrorDivergenceResult
 from liftbridge.log import LogError
 from liftbridge.proto import api_pb2

@@ -33,7 +33,7 @@ from liftbridge.broker.stream_state.description import (
     subjects_of,
 )
 from liftbridge.broker.stream_state.state import ExportedStream, export_stream
-from liftbridge.client._client import Client
+from liftbridge.client import Client
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.core.metadata.features import STREAM_STATE_LEVEL
 from liftbridge.core.metadata.mirrors import mirror_of

@@ -29,12 +29,9 @@ from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError, source_error
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.stream_state.state import ExportedStream, export_stream
-from liftbridge.client._client import Client
-from liftbridge.client._connections.connection import GrpcClientConnection
-from liftbridge.client._connections.credentials import AuthTokenProvider
-from liftbridge.client._connections.routing import RpcRouter, open_router
-from liftbridge.client._connections.tls import tls_context
+from liftbridge.client import Client, tls_context
 from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError
+from liftbridge.client.lowlevel import AuthTokenProvider, GrpcClientConnection, RpcRouter, open_router
 from liftbridge.client.options import Options
 from liftbridge.core.metadata.model import MirrorRecord
 from liftbridge.core.metadata.validation import shown

@@ -17,8 +17,8 @@ from typing import NoReturn, TypeVar
 
 import trio
 
-from liftbridge.client._connections import header_blocks, socket_errors
 from liftbridge.client.errors import RpcError, UnavailableError
+from liftbridge.client.lowlevel import header_blocks, socket_errors
 from liftbridge.native._wire import ConnectionFlowControl, Http2FrameReader, SharedBufferBudget
 from liftbridge.net.rpc import Http2MessageStream, RpcLimits
 from liftbridge.net.sockets import ReadCycle, SocketConnection

@@ -28,8 +28,8 @@ from liftbridge.broker.stream_state.kinds import (
     StreamStateHandler,
     kind_of,
 )
-from liftbridge.client._cluster.backups import StreamCursor, StreamExport
-from liftbridge.client._cluster.streams import requested
+from liftbridge.client import StreamCursor, StreamExport
+from liftbridge.client.lowlevel import requested
 from liftbridge.core.metadata.model import request_of_settings
 from liftbridge.proto import backup_pb2
 from liftbridge.proto.backup_pb2 import State
