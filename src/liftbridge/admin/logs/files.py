@@ -20,7 +20,7 @@ from liftbridge.broker.datadir.manifest import (
     promised_logs,
 )
 from liftbridge.broker.datadir.revision import server_id_in
-from liftbridge.broker.datadir.write_ahead import replay_and_delete, why_incomplete
+from liftbridge.broker.datadir.write_ahead import check_write_ahead, replay_and_delete, why_incomplete
 from liftbridge.broker.metadata.journal import JournalError
 from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.core.metadata.model import StreamRecord
@@ -193,20 +193,17 @@ def check_replayed(logs: Sequence[Path]) -> None:
             raise CommandError(problem)
 
 
-def write_ahead_damage(logs: Sequence[Path]) -> str:
-    """Return a description of the loss if a replay cannot complete the logs, and otherwise ""."""
-    return "\n".join(
-        filter(None, (why_incomplete(each, only_damage=True) for each in _data_directories(logs)))
-    )
+def pending_replays(logs: Sequence[Path]) -> dict[Path, str]:
+    """Return the data directories whose write-ahead log needs a replay, each with its damage or ""."""
+    statuses = {data_dir: check_write_ahead(data_dir) for data_dir in _data_directories(logs)}
+    return {data_dir: status.damage for data_dir, status in statuses.items() if status.needs_replay}
 
 
-def replay_for_repair(logs: Sequence[Path]) -> bool:
-    """Replay the write-ahead log if the logs need that, and return whether they did. Raises CommandError."""
-    data_dirs = [each for each in _data_directories(logs) if why_incomplete(each)]
+def replay_for_repair(data_dirs: Collection[Path]) -> None:
+    """Replay and delete the write-ahead log of each data directory. Raises CommandError."""
     for data_dir in data_dirs:
         with _lock_data_directory(data_dir):
             replay_and_delete(data_dir, load_manifest(data_dir))
-    return bool(data_dirs)
 
 
 def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[RepairedSegment]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
+from typing import NamedTuple
 
 from liftbridge.broker.datadir.boot_marker import power_may_be_lost
 from liftbridge.broker.datadir.manifest import load_manifest
@@ -20,30 +21,49 @@ from liftbridge.log.write_ahead_file import WRITE_AHEAD_FILE, key_of_identity, r
 from liftbridge.log.write_ahead_replay import needs_replay, replay
 
 
-def why_incomplete(data_dir: Path, *, only_damage: bool = False) -> str:
-    """Return why the segments may lack acked messages and what to do about it, or ""."""
+class WriteAheadStatus(NamedTuple):
+    """What the write-ahead log means for the segments.
+
+    Attributes:
+        damage: why a replay cannot complete them and what to do about it, or "".
+        needs_replay: whether they may lack acked messages until a replay. It is true if there is damage.
+    """
+
+    damage: str = ""
+    needs_replay: bool = False
+
+
+def check_write_ahead(data_dir: Path) -> WriteAheadStatus:
+    """Compare the file with the segments, without changing either."""
     if not power_may_be_lost(data_dir):
-        return ""
+        return WriteAheadStatus()
     path = data_dir / WRITE_AHEAD_FILE
     content = read_content(path, load_manifest(data_dir).write_ahead_id)
-    repair = f"liftbridge log repair {shlex.quote(str(data_dir))}"
     if content.damage:
-        return (
+        damage = (
             f"the logs may lack their last messages: {path} cannot be replayed completely, because "
             f"{content.damage}; unless you can restore that file, go on without them by starting the server, "
-            f"or with `{repair} --accept-loss`"
+            f"or with `{_repair_command(data_dir)} --accept-loss`"
         )
-    logs = (
-        {}
-        if only_damage
-        else {key_of_identity(identity): pieces for identity, pieces in content.logs.items()}
+        return WriteAheadStatus(damage, needs_replay=True)
+    logs = {key_of_identity(identity): pieces for identity, pieces in content.logs.items()}
+    is_behind = any(needs_replay(log_directory(data_dir, key), key, pieces) for key, pieces in logs.items())
+    return WriteAheadStatus(needs_replay=is_behind)
+
+
+def why_incomplete(data_dir: Path) -> str:
+    """Return why the segments may lack acked messages and what to do about it, or ""."""
+    status = check_write_ahead(data_dir)
+    if status.damage or not status.needs_replay:
+        return status.damage
+    return (
+        f"the machine has stopped before the last messages were written from {data_dir / WRITE_AHEAD_FILE} "
+        f"into their logs; start the server, or run `{_repair_command(data_dir)}`"
     )
-    if any(needs_replay(log_directory(data_dir, key), key, pieces) for key, pieces in logs.items()):
-        return (
-            f"the machine has stopped before the last messages were written from {path} into their logs; "
-            f"start the server, or run `{repair}`"
-        )
-    return ""
+
+
+def _repair_command(data_dir: Path) -> str:
+    return f"liftbridge log repair {shlex.quote(str(data_dir))}"
 
 
 def replay_and_keep(data_dir: Path, manifest: Manifest) -> str:

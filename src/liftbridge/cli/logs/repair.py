@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from liftbridge.admin.logs.files import repair_partition, replay_for_repair, write_ahead_damage
+from liftbridge.admin.logs.files import pending_replays, repair_partition, replay_for_repair
 from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.cli.common.output import note
 from liftbridge.cli.logs.dump import finding_as_text
@@ -28,10 +28,12 @@ _OTHER_REPLICAS = (
 def repair_all(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
     """Repair the logs or list their damage, and return the exit status. Raises CommandError or OSError."""
     left = is_pending = False
-    if (loss := write_ahead_damage(partitions)) and not options.accept_loss:
+    replays = pending_replays(partitions)
+    if (loss := "\n".join(filter(None, replays.values()))) and not options.accept_loss:
         note(loss)
         return 1
-    if replay_for_repair(partitions):
+    if replays:
+        replay_for_repair(replays)
         note(
             "the write-ahead log is given up; any log of this server may lack its last messages"
             if loss
