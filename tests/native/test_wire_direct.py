@@ -92,9 +92,9 @@ def test_lane_waits_once_for_the_messages_that_went_through_nats(leader):
 def test_message_through_nats_waits_for_those_in_the_lane(leader):
     leader.publish(b"a")
     leader.set_route(via_nats=True)
-    assert (leader.publish(b"b"), leader.call.obstacle) == ([], PublishWaitReason.LANE_NOT_EMPTY)
+    assert (leader.publish(b"b"), leader.call.wait_reason) == ([], PublishWaitReason.LANE_NOT_EMPTY)
     leader.partition.commit()
-    assert [part.is_finished for part in leader.call.obstacle_detail] == [True]
+    assert [part.is_finished for part in leader.call.wait_detail] == [True]
     assert not is_copy(*leader.publish(b"b"))
 
 

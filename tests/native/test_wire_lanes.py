@@ -81,7 +81,7 @@ class Client:
         else:
             self.unanswered[first] = api_pb2.PublishRequest(**messages[0], **fields)
         self.server.feed(self.call, self.unanswered[first])
-        assert self.call.obstacle is PublishWaitReason.NO_OBSTACLE
+        assert self.call.wait_reason is PublishWaitReason.NO_WAIT
 
     def read(self):
         kind = api_pb2.PublishBatchResponse if self.kind is BATCH_CALL else api_pb2.PublishResponse

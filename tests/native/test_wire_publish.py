@@ -171,11 +171,11 @@ def test_limit_of_nats_is_checked_before_a_message_is_refused(owner):
         for size in (1, 2000)
     )
     assert call.feed(small + large + small) == len(small)
-    assert (call.obstacle, call.responses.outstanding) == (PublishWaitReason.PAYLOAD_LIMIT, 1)
+    assert (call.wait_reason, call.responses.outstanding) == (PublishWaitReason.PAYLOAD_LIMIT, 1)
     call.upstream.max_message = 5000  # it was raised
     assert call.feed(large + small) == len(large + small)
-    assert (call.obstacle, call.responses.outstanding, call.responses.take_answers()) == (
-        PublishWaitReason.NO_OBSTACLE,
+    assert (call.wait_reason, call.responses.outstanding, call.responses.take_answers()) == (
+        PublishWaitReason.NO_WAIT,
         3,
         b"",
     )
@@ -209,7 +209,7 @@ def test_requests_before_a_malformed_one_are_published(owner):
     call = owner.open()
     good, bad = frame(api_pb2.PublishRequest(stream="orders")), b"\0\0\0\0\x02\x0a\x05"
     assert call.feed(good + good + bad + good) == 2 * len(good)
-    assert call.obstacle is PublishWaitReason.NO_OBSTACLE
+    assert call.wait_reason is PublishWaitReason.NO_WAIT
     assert len(publishes(call.upstream.take())) == 2
     with pytest.raises(ValueError, match="PublishRequest"):
         call.feed(bad + good)
@@ -226,7 +226,7 @@ def test_request_to_a_readonly_partition_is_refused(owner):
         for partition in range(3):
             route.mark(partition, readonly=partition in readonly, waiting=False)
         assert call.feed(b"".join(data)) == len(b"".join(data))
-        assert call.obstacle is PublishWaitReason.NO_OBSTACLE
+        assert call.wait_reason is PublishWaitReason.NO_WAIT
         answers = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
         assert [answer.correlationId for answer in answers] == [f"{partition}" for partition in readonly]
         for answer in answers:
@@ -247,15 +247,15 @@ def test_requests_wait_for_a_resuming_partition(owner):
     call.upstream.take()
     route.mark(1, readonly=False, waiting=True)
     taken = call.feed(whole)
-    assert (taken, call.obstacle) == (len(data[0]), PublishWaitReason.PARTITION_NOT_READY)
+    assert (taken, call.wait_reason) == (len(data[0]), PublishWaitReason.PARTITION_NOT_READY)
     assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders"]
     assert call.blocked == ("orders", 1, "1")
     # Nothing has changed: it stops at the same place, and nothing is sent twice.
-    assert (call.feed(whole[taken:]), call.obstacle) == (0, PublishWaitReason.PARTITION_NOT_READY)
+    assert (call.feed(whole[taken:]), call.wait_reason) == (0, PublishWaitReason.PARTITION_NOT_READY)
     assert (call.upstream.take(), call.responses.take_answers()) == (b"", b"")
     # Waiting was in vain for the first one; the next one waits anew.
     more = call.feed(whole[taken:], ("INTERNAL", "the disk is gone"))
-    assert (more, call.obstacle) == (len(data[1]) + len(data[2]), PublishWaitReason.PARTITION_NOT_READY)
+    assert (more, call.wait_reason) == (len(data[1]) + len(data[2]), PublishWaitReason.PARTITION_NOT_READY)
     (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert answer.asyncError == api_pb2.PublishAsyncError(
         code="INTERNAL", message="the disk is gone", reasonCode="INTERNAL"
@@ -265,7 +265,7 @@ def test_requests_wait_for_a_resuming_partition(owner):
     route.mark(1, readonly=False, waiting=False)
     # A failure that was overtaken by a resume refuses nothing.
     assert call.feed(whole[taken + more :], ("INTERNAL", "the disk is gone")) == len(data[3])
-    assert call.obstacle is PublishWaitReason.NO_OBSTACLE
+    assert call.wait_reason is PublishWaitReason.NO_WAIT
     assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders.1"]
     assert call.responses.take_answers() == b""
 
@@ -274,7 +274,7 @@ def test_requests_do_not_wait_for_a_readonly_partition(owner):
     call = owner.open()
     owner.table.get(b"strict").mark(0, readonly=True, waiting=True)
     call.feed(frame(api_pb2.PublishRequest(stream="strict", ackPolicy="NONE")))
-    assert call.obstacle is PublishWaitReason.NO_OBSTACLE
+    assert call.wait_reason is PublishWaitReason.NO_WAIT
     (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert answer.asyncError.code == api_pb2.PublishAsyncError.READONLY
 
@@ -434,7 +434,7 @@ def test_quotas_are_charged_together_or_not_at_all(owner):
     refused = frame(api_pb2.PublishRequest(stream="orders", partition=9))
     good = frame(api_pb2.PublishRequest(stream="orders", value=bytes(90)))  # of 100 bytes
     assert call.feed(refused * 5 + good * 9) == 5 * len(refused) + 3 * len(good)
-    assert (call.obstacle, call.meter.due) == (PublishWaitReason.QUOTA_EXCEEDED, (messages, "ann", 1))
+    assert (call.wait_reason, call.meter.due) == (PublishWaitReason.QUOTA_EXCEEDED, (messages, "ann", 1))
     assert of_streams.available_at("orders", 0) == pytest.approx(700)
     # The call has waited for its turn, in which it may take a slice.
     messages.charge_at("ann", 1, 0)

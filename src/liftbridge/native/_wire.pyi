@@ -512,7 +512,7 @@ class PublishCallKind(IntEnum):
     BATCH_CALL = 3
 
 class PublishWaitReason(IntEnum):
-    NO_OBSTACLE = 0
+    NO_WAIT = 0
     BACKLOG = 1
     WINDOW_FULL = 2
     PARTITION_NOT_READY = 3
@@ -552,8 +552,8 @@ class PublishCall(InlineRequestHandler, Generic[_Owner]):
     meter: QuotaMeter | None
     counter: PublisherCounter | None
     credit: int
-    obstacle: Final[PublishWaitReason]
-    obstacle_detail: Final[Any]
+    wait_reason: Final[PublishWaitReason]
+    wait_detail: Final[Any]
     blocked: Final[tuple[str, int, str]]
     metadata_checked: bool
     limit_checked: bool
@@ -730,7 +730,7 @@ class GrpcCallStream(InboundHttp2Stream):
     needed: int
     responding: bool
     mid_message: bool
-    intake: InlineRequestHandler | Callable[[bytes], int] | None
+    inline_handler: InlineRequestHandler | Callable[[bytes], int] | None
     compressor: Any
     request_codec: Any
     flow: Final[ConnectionFlowControl]

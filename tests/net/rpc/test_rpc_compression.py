@@ -96,7 +96,7 @@ class Api(api_grpc.APIServicer):
 
     @raw_requests
     async def PublishAsync(self, input_messages, request):
-        request.inlet.intake = self.take
+        request.inlet.inline_handler = self.take
         request.begin_response(())
         async for batch in input_messages:
             self.task_requests += [content for _, content in parse(batch.data, "")]

@@ -32,7 +32,7 @@ class Api(api_grpc.APIServicer):
 
     @raw_requests
     async def PublishAsync(self, input_messages, request):
-        request.inlet.intake = self.take
+        request.inlet.inline_handler = self.take
         async for batch in input_messages:
             yield EncodedGrpcMessages(batch.data)
 

@@ -33,7 +33,7 @@ from liftbridge.broker.publishing.service import PublishService
 from liftbridge.broker.publishing.supervisor import LaneSupervisor, failure_of
 from liftbridge.broker.publishing.waits import (
     CallWakeups,
-    ObstacleWaiter,
+    PublishWaiter,
     TaskCall,
     wait_finished,
     wait_until,
@@ -140,7 +140,7 @@ class PublishServicer(api_grpc.APIServicer):
         self._supervisor = services[PublishService].supervisor
         self._retentions = partitions.retentions
         self._fitness = services[FitnessService]
-        self._obstacles = ObstacleWaiter(services)
+        self._waiter = PublishWaiter(services)
         self._authorizer = services[AccessControlService].authorizer
         self._quotas = services[QuotaService]
         self._inboxes = AckInboxValidator(
@@ -373,14 +373,14 @@ class PublishServicer(api_grpc.APIServicer):
         cleanup: ExitStack,
     ) -> tuple[Reason, str] | None:
         context = request.context
-        if call.obstacle is PublishWaitReason.QUOTA_EXCEEDED:
+        if call.wait_reason is PublishWaitReason.QUOTA_EXCEEDED:
             assert self._quotas.publishing is not None and call.meter is not None
             await self._quotas.publishing.take(context, call.meter.due, message.ByteSize())
             call.meter.mark_paid()
-        elif call.obstacle is PublishWaitReason.ACK_INBOX_UNCHECKED:
+        elif call.wait_reason is PublishWaitReason.ACK_INBOX_UNCHECKED:
             assert isinstance(message, api_pb2.PublishRequest), "an append names no ack inbox"
             self._inboxes.check(message.ackInbox, context)
-            goes_through_nats = call.obstacle_detail
+            goes_through_nats = call.wait_detail
             if goes_through_nats and not call.silent and message.ackPolicy != api_pb2.NONE:
                 connection = self._publisher.connection
                 subscriber = _AckInboxSubscriber(self._publisher.router, call)
@@ -390,10 +390,10 @@ class PublishServicer(api_grpc.APIServicer):
                     raise rpc_error(Reason.UNKNOWN, str(error)) from error
                 cleanup.callback(connection.unsubscribe, sid)
             call.inbox_checked = True
-        elif call.obstacle is PublishWaitReason.METADATA_UNCONFIRMED:
-            return await self._wait_for_obstacle(call, request)
+        elif call.wait_reason is PublishWaitReason.METADATA_UNCONFIRMED:
+            return await self._wait_until_unblocked(call, request)
         else:
-            await self._obstacles.wait(call, request.outlet.connection)
+            await self._waiter.wait(call, request.outlet.connection)
         return None
 
     def _failure(self, call: PublishCall[Any], answer: bytes, stream: str) -> RpcFailedError:
@@ -495,7 +495,7 @@ class PublishServicer(api_grpc.APIServicer):
     ) -> None:
         """Publish requests until the client has sent its last one or the server shuts down."""
         wait = partial(self._wait_async, call, request, PublishThrottle(request))
-        request.inlet.intake = call  # the socket reader publishes inline while this task is idle
+        request.inlet.inline_handler = call  # the socket reader publishes inline while this task is idle
         try:
             while True:
                 with self._until_stop():
@@ -510,21 +510,21 @@ class PublishServicer(api_grpc.APIServicer):
                 Reason.INTERNAL, f"a request is malformed, so the call is broken: {error}"
             ) from error
         finally:
-            request.inlet.intake = None
+            request.inlet.inline_handler = None
 
     async def _wait_async(
         self, call: TaskCall, request: RpcRequest, pace: PublishThrottle
     ) -> tuple[Reason, str] | None:
-        if call.obstacle is PublishWaitReason.QUOTA_EXCEEDED:
+        if call.wait_reason is PublishWaitReason.QUOTA_EXCEEDED:
             assert call.meter is not None
             await pace.take(call.meter.due, call.blocked[2])
             call.meter.mark_paid()
             return None
-        return await self._wait_for_obstacle(call, request)
+        return await self._wait_until_unblocked(call, request)
 
-    async def _wait_for_obstacle(self, call: TaskCall, request: RpcRequest) -> tuple[Reason, str] | None:
+    async def _wait_until_unblocked(self, call: TaskCall, request: RpcRequest) -> tuple[Reason, str] | None:
         try:
-            await self._obstacles.wait(call, request.outlet.connection)
+            await self._waiter.wait(call, request.outlet.connection)
         except MetadataError as error:
             return failure_of(error)
         return None

@@ -111,14 +111,14 @@ class QueueServicer(queue_grpc.QueueServicer):
         first[0].ClearField("open")
         try:
             _handle(queue, sender, first)
-            request.inlet.intake = partial(_take, queue, sender)
+            request.inlet.inline_handler = partial(_take, queue, sender)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_receive, queue, sender, later)
                 nursery.start_soon(sender.pace, partial(queue.drained, call))
                 await sender.run(partial(queue.drained, call))
                 nursery.cancel_scope.cancel()
         finally:
-            request.inlet.intake = None
+            request.inlet.inline_handler = None
             queue.detach(sender)
 
     @forwarded

@@ -80,7 +80,7 @@ class PeerCall:
 
     def set_dispatcher(self, dispatcher: MessageDispatcher) -> None:
         """Pass messages to `dispatcher` as they are read, while a task waits to receive the others."""
-        self._stream.intake = dispatcher
+        self._stream.inline_handler = dispatcher
 
     async def receive_batch(self) -> bytes:
         """Return the received messages with their prefixes, at least one. Raises LinkError."""

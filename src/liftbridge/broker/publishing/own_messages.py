@@ -6,7 +6,7 @@ Tests: tests/system/server/test_server_cursors.py, tests/system/server/test_serv
 from __future__ import annotations
 
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.publishing.waits import CallWakeups, ObstacleWaiter
+from liftbridge.broker.publishing.waits import CallWakeups, PublishWaiter
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.native._wire import PublishCallKind
 from liftbridge.proto import api_pb2
@@ -25,7 +25,7 @@ class MessageNotStoredError(Exception):
 class OwnMessagePublisher:
     def __init__(self, services: ServiceRegistry) -> None:
         self._publisher = services[PartitionService].publisher
-        self._obstacles = ObstacleWaiter(services)
+        self._waiter = PublishWaiter(services)
 
     async def publish(self, request: api_pb2.PublishRequest) -> None:
         """Publish a message, and wait for its ack if it asks for one. The caller has to set a deadline.
@@ -38,7 +38,7 @@ class OwnMessagePublisher:
         frame = memoryview(message_frame(request.SerializeToString()))
         try:
             while not await self._publisher.feed(call, frame, None):
-                await self._obstacles.wait(call, self)
+                await self._waiter.wait(call, self)
             while call.responses.outstanding:
                 await wakeups.answers.wait()
         finally:

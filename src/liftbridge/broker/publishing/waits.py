@@ -82,8 +82,8 @@ async def wait_finished(parts: Collection[Part]) -> None:
         await trio.sleep(PART_POLL_INTERVAL)
 
 
-class ObstacleWaiter:
-    """Handles the obstacles that are the same for unary and streaming calls."""
+class PublishWaiter:
+    """Handles the reasons to wait that are the same for unary and streaming calls."""
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._partitions = services[PartitionService]
@@ -94,8 +94,8 @@ class ObstacleWaiter:
     async def wait(self, call: TaskCall, connection: object) -> None:
         """Wait until the blocked request can be submitted again. Raises MetadataError if it has to fail."""
         responses = call.responses
-        detail = call.obstacle_detail
-        match call.obstacle:
+        detail = call.wait_detail
+        match call.wait_reason:
             case PublishWaitReason.BACKLOG:
                 await wait_until(call, lambda: not responses.has_backlog())
             case PublishWaitReason.WINDOW_FULL:
@@ -115,7 +115,7 @@ class ObstacleWaiter:
                 call.lane_awaited = True
 
     async def _wait_for_share(self, call: TaskCall, connection: object) -> None:
-        lane, share, cost = call.obstacle_detail
+        lane, share, cost = call.wait_detail
         while True:
             with trio.move_on_after(self._publishing.timeout):
                 call.credit = await self._publishing.admission.wait_for_credit(share, connection, cost)
@@ -135,7 +135,7 @@ class ObstacleWaiter:
         await wait_until(call, lambda: responses.is_settled_in(name))
         if responses.has_failed_in(name):  # a later message could overtake it in a new partition
             raise _publish_again("an earlier message has failed")
-        call.place_producer(await self._publishing.producers.next_numbers(*call.obstacle_detail))
+        call.place_producer(await self._publishing.producers.next_numbers(*call.wait_detail))
 
 
 def _publish_again(cause: str) -> MetadataError:

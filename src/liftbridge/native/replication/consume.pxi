@@ -177,7 +177,7 @@ cdef class ResponseLedger:
             self.advanced.set()
 
     def take_commits(self, bytes messages not None) -> int:
-        """Apply the leading requests that have only a valid commit, and return their size. This is an `intake`."""
+        """Apply the leading requests that have only a valid commit, and return their size. An `inline_handler`."""
         cdef const uint8_t* data = messages
         cdef const uint8_t* p = data
         cdef const uint8_t* end

@@ -1,5 +1,5 @@
 cpdef enum PublishWaitReason:
-    NO_OBSTACLE
+    NO_WAIT
     BACKLOG  # the call has too many unacked messages or unsent responses
     WINDOW_FULL  # the lane has used up its share
     PARTITION_NOT_READY  # and the message cannot wait in its lane
@@ -29,9 +29,9 @@ cdef class PublishCall(InlineRequestHandler):
     cdef public int64_t credit  # the cost that the call may publish in its turn
     cdef int64_t request_cost
     cdef bint skips_windows  # see `ShareTable.admits`
-    cdef readonly PublishWaitReason obstacle
+    cdef readonly PublishWaitReason wait_reason
     cdef readonly tuple blocked  # the stream, the partition and the correlation id of the request that waits
-    cdef readonly object obstacle_detail  # what it waits for, depending on `obstacle`
+    cdef readonly object wait_detail  # what it waits for, depending on `wait_reason`
     cdef public bint metadata_checked  # set after handling METADATA_UNCONFIRMED
     cdef public bint limit_checked  # set after handling PAYLOAD_LIMIT
     cdef public bint inbox_checked  # set after handling ACK_INBOX_UNCHECKED
@@ -52,7 +52,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int publish(self, DecodedRequest* request, CallStream stream, tuple failure) except -1
     cdef int publish_valid(self, DecodedRequest* request, CallStream stream, tuple failure) except -1
     cdef list overtaken_parts(self, PublishLane lane)
-    cdef int wait_or_fail(self, DecodedRequest* request, PublishWaitReason obstacle, tuple failure) except -1
+    cdef int wait_or_fail(self, DecodedRequest* request, PublishWaitReason reason, tuple failure) except -1
     cdef int refuse_if_current(self, DecodedRequest* request, CallStream stream, bytes error, tuple failure) except -1
     cdef CallStream find(self, DecodedRequest* request)
     cdef StreamRoute authorize(self, bytes name)

@@ -87,12 +87,12 @@ cdef class PublishCall(InlineRequestHandler):
         the oldest first, `next_numbers` has a list with the number after the last one in each partition."""
         if self.routing.earlier_numbers is None or len(self.routing.earlier_numbers) >= MAX_CACHED:
             self.routing.earlier_numbers = {}
-        self.routing.earlier_numbers[self.obstacle_detail] = next_numbers
+        self.routing.earlier_numbers[self.wait_detail] = next_numbers
 
     # -- entering the pipeline
 
     def feed(self, frames, tuple failure=None) -> int:
-        """Publish the requests in `frames` until one has to wait (see `obstacle`). Returns the bytes consumed.
+        """Publish the requests in `frames` until one has to wait (see `wait_reason`). Returns the bytes consumed.
 
         If `failure` is given, waiting for the partition of the first request has failed, and that request gets
         this reason and text. Also stops before an invalid request, and raises ValueError if it is the first one.
@@ -117,10 +117,10 @@ cdef class PublishCall(InlineRequestHandler):
         cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(data)
         if not self.upstream.has_room() or decode_alone(self.kind, p, len(data), &request) < 0:
             return False
-        if self.begin_request(len(data) + MESSAGE_COST) != NO_OBSTACLE:
+        if self.begin_request(len(data) + MESSAGE_COST) != NO_WAIT:
             return False
         try:
-            return self.publish(&request, self.find(&request), None) == NO_OBSTACLE
+            return self.publish(&request, self.find(&request), None) == NO_WAIT
         finally:
             self.flush()
 
@@ -141,11 +141,11 @@ cdef class PublishCall(InlineRequestHandler):
         cdef size_t length
         cdef Py_ssize_t count = 1, total = 0
         cdef DecodedRequest request
-        cdef bint has_begun = self.obstacle not in (NO_OBSTACLE, BACKLOG)
-        if self.obstacle == WINDOW_FULL:
+        cdef bint has_begun = self.wait_reason not in (NO_WAIT, BACKLOG)
+        if self.wait_reason == WINDOW_FULL:
             self.skips_windows = self.request_cost <= self.credit
             self.credit -= self.request_cost
-        self.obstacle = NO_OBSTACLE
+        self.wait_reason = NO_WAIT
         try:
             while p < end and total < 2 * MAX_BATCH_MESSAGES:
                 length = message_length(p) if end - p >= GRPC_PREFIX else 0
@@ -162,12 +162,12 @@ cdef class PublishCall(InlineRequestHandler):
                 if has_begun:  # other calls have published while it waited
                     self.routing.lanes.shares.request += 1
                 else:
-                    self.obstacle = self.begin_request(length + min(count, MAX_BATCH_MESSAGES) * MESSAGE_COST)
-                if self.obstacle == NO_OBSTACLE and self.kind == BATCH_CALL:
-                    self.obstacle = <PublishWaitReason> self.publish_batch(&request, count, failure)
-                elif self.obstacle == NO_OBSTACLE:
-                    self.obstacle = <PublishWaitReason> self.publish(&request, self.find(&request), failure)
-                if self.obstacle != NO_OBSTACLE:
+                    self.wait_reason = self.begin_request(length + min(count, MAX_BATCH_MESSAGES) * MESSAGE_COST)
+                if self.wait_reason == NO_WAIT and self.kind == BATCH_CALL:
+                    self.wait_reason = <PublishWaitReason> self.publish_batch(&request, count, failure)
+                elif self.wait_reason == NO_WAIT:
+                    self.wait_reason = <PublishWaitReason> self.publish(&request, self.find(&request), failure)
+                if self.wait_reason != NO_WAIT:
                     self.blocked = (
                         request.stream[:request.stream_length].decode(), request.partition,
                         request.correlation[:request.correlation_length].decode(),
@@ -188,7 +188,7 @@ cdef class PublishCall(InlineRequestHandler):
         self.request_cost = cost
         self.skips_windows = cost <= self.credit or self.responses.inflight_cost + cost <= QUIET_CALL_COST
         self.credit -= cost
-        return NO_OBSTACLE
+        return NO_WAIT
 
     cdef int flush(self) except -1:
         self.credit = 0
@@ -209,7 +209,7 @@ cdef class PublishCall(InlineRequestHandler):
         cdef CallStream stream = self.find(common)
         cdef PendingBatch batch = self.responses.batch
         cdef uint32_t index
-        cdef int obstacle
+        cdef int wait_reason
         if batch is None:
             if (error := check_batch(common, count)) is not None:
                 return self.refuse(common, error, False)
@@ -222,15 +222,15 @@ cdef class PublishCall(InlineRequestHandler):
             p = next_message(common, p, index, &request)
             if index < batch.submitted:
                 continue
-            obstacle = self.publish(&request, stream, None)
-            if obstacle != NO_OBSTACLE:
+            wait_reason = self.publish(&request, stream, None)
+            if wait_reason != NO_WAIT:
                 common.partition = request.partition
-                return obstacle
+                return wait_reason
             batch.results[index].partition = <uint32_t> request.partition
             batch.by_key |= request.by_key
             batch.submitted += 1
         self.responses.end_batch()
-        return NO_OBSTACLE
+        return NO_WAIT
 
     # -- the steps
 
@@ -253,14 +253,14 @@ cdef class PublishCall(InlineRequestHandler):
             if (error := check_stream_number(request, route, self.table)) is not None:
                 return self.refuse_if_current(request, None, error, failure)
             if not self.routing.place_numbered(request, route):
-                self.obstacle_detail = route.stream_id, route.partitions, request.numbered.producer
+                self.wait_detail = route.stream_id, route.partitions, request.numbered.producer
                 return self.wait_or_fail(request, PRODUCER_UNPLACED, failure)
         if route.internal and not self.is_internal:
             return self.refuse_if_current(request, None, ONLY_SERVERS, failure)
         if (error := check_request(request, self.kind == APPEND_CALL, route, self.table)) is not None:
             return self.refuse_if_current(request, stream, error, failure)
         if request.inbox_length and not self.inbox_checked:
-            self.obstacle_detail = goes_through_nats(request, self.routing.lanes.lane_of(route, request.partition))
+            self.wait_detail = goes_through_nats(request, self.routing.lanes.lane_of(route, request.partition))
             return ACK_INBOX_UNCHECKED
         if self.upstream.is_open:
             return self.publish_valid(request, stream, failure)
@@ -290,11 +290,11 @@ cdef class PublishCall(InlineRequestHandler):
         if route.flags_of(request.partition) & ROUTE_WAITING and (is_unary(self.kind) or via_nats):
             return self.wait_or_fail(request, PARTITION_NOT_READY, failure)
         if not self.routing.lanes.shares.admits(lane.share_for(is_awaited, request.policy), self.skips_windows):
-            self.obstacle_detail = lane, lane.share_for(is_awaited, request.policy), self.request_cost
+            self.wait_detail = lane, lane.share_for(is_awaited, request.policy), self.request_cost
             return self.wait_or_fail(request, WINDOW_FULL, failure)
         if via_nats and not self.lane_awaited:
-            self.obstacle_detail = self.overtaken_parts(lane)
-            if self.obstacle_detail:
+            self.wait_detail = self.overtaken_parts(lane)
+            if self.wait_detail:
                 return LANE_NOT_EMPTY
         if self.meter is not None and not self.meter.charge(
             route.quota_owner, request.size, max(request.append.events, 1u),
@@ -311,7 +311,7 @@ cdef class PublishCall(InlineRequestHandler):
             self.nats.send(request, lane, &layout, is_awaited)
         else:
             self.routing.send(request, lane, &layout, is_awaited)
-        return NO_OBSTACLE
+        return NO_WAIT
 
     cdef list overtaken_parts(self, PublishLane lane):
         """Return the parts that a message has to wait for before it goes through NATS."""
@@ -321,13 +321,13 @@ cdef class PublishCall(InlineRequestHandler):
                 parts.append((<PublishLane> twin).last_unordered_part(self.responses))
         return [part for part in parts if part is not None]
 
-    cdef int wait_or_fail(self, DecodedRequest* request, PublishWaitReason obstacle, tuple failure) except -1:
-        """Return `obstacle`, unless the request has already waited for its partition in vain."""
+    cdef int wait_or_fail(self, DecodedRequest* request, PublishWaitReason reason, tuple failure) except -1:
+        """Return `reason`, unless the request has already waited for its partition in vain."""
         if self.responses.batch is not None:
             failure = self.responses.batch.failures.get(request.partition)
         if failure is None:
-            return obstacle
-        is_placed = obstacle not in (METADATA_UNCONFIRMED, PRODUCER_UNPLACED)
+            return reason
+        is_placed = reason not in (METADATA_UNCONFIRMED, PRODUCER_UNPLACED)
         return self.refuse(request, error_of_failure(failure), is_placed)
 
     cdef int refuse_if_current(self, DecodedRequest* request, CallStream stream, bytes error, tuple failure) except -1:
@@ -345,7 +345,7 @@ cdef class PublishCall(InlineRequestHandler):
         if self.meter is not None:
             self.meter.paid = 0
         self.responses.refuse(request, error, is_placed)
-        return NO_OBSTACLE
+        return NO_WAIT
 
     cdef int refuse_for_good(self, DecodedRequest* request, CallStream stream, bytes error) except -1:
         """Refuse a message, without leaving a gap in its producer's numbers that would fail the next ones."""

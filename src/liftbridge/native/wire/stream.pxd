@@ -11,7 +11,7 @@ cdef class GrpcCallStream(InboundHttp2Stream):
     cdef public bint responding  # whether the response has begun
     cdef public bint mid_message  # whether a task has sent only part of a message
     # An `InlineRequestHandler`, or a function that gets the requests and returns how many bytes it has handled.
-    cdef public object intake
+    cdef public object inline_handler
     cdef public object compressor  # the `MessageCompressor` for responses, or None if the caller has not asked for one
     cdef public object request_codec  # the `MessageCodec` of compressed requests, or None if there must be none
     cdef int64_t full_window

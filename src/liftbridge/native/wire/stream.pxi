@@ -94,18 +94,18 @@ cdef class GrpcCallStream(InboundHttp2Stream):
     # -- receiving --
 
     cpdef on_data(self):
-        """Account for newly received DATA. If the handler task waits for it, pass it to `intake` or wake the task."""
+        """Account for newly received DATA. If the task waits for it, pass it to `inline_handler` or wake the task."""
         if self.reserved:
             self.flow.progress += self.fresh
         self.fresh = 0
         if self.needed and <int64_t> (self.inbound.length - self.start) >= self.needed:
-            if self.intake is None or not self.take_in():
+            if self.inline_handler is None or not self.take_in():
                 self.wake()
         self.update_charge()
         self.replenish()
 
     cdef bint take_in(self) except -1:
-        """Pass the complete requests to the inline handler `intake`, without waking the handler task.
+        """Pass the complete requests to `inline_handler`, without waking the handler task.
 
         Returns False if the task must be woken, because a request was left unprocessed or is invalid.
         """
@@ -144,13 +144,13 @@ cdef class GrpcCallStream(InboundHttp2Stream):
         return True
 
     cdef Py_ssize_t offer(self, const uint8_t* data, size_t size) except -1:
-        """Pass complete, uncompressed requests to `intake`, and return how many bytes it has handled."""
-        if isinstance(self.intake, InlineRequestHandler):
-            return (<InlineRequestHandler> self.intake).take_in(data, size)
-        return self.intake(PyBytes_FromStringAndSize(<char*> data, size))
+        """Pass complete, uncompressed requests to `inline_handler`, and return how many bytes it has handled."""
+        if isinstance(self.inline_handler, InlineRequestHandler):
+            return (<InlineRequestHandler> self.inline_handler).take_in(data, size)
+        return self.inline_handler(PyBytes_FromStringAndSize(<char*> data, size))
 
     cdef Py_ssize_t offer_compressed(self, size_t length) except -1:
-        """Pass the first request, which has `length` compressed bytes, to `intake`.
+        """Pass the first request, which has `length` compressed bytes, to `inline_handler`.
 
         Returns its uncompressed size if it was handled, and otherwise 0. The task then reserves memory for it or
         reports what is wrong with it.

@@ -126,10 +126,10 @@ def feed(call, wire: bytes, cuts: bytes) -> bool:
         try:
             while at < end:
                 at += call.feed(memoryview(arrived)[at:end])
-                if call.obstacle is PublishWaitReason.PARTITION_NOT_READY:
+                if call.wait_reason is PublishWaitReason.PARTITION_NOT_READY:
                     assert at < end and call.blocked[:2] == ("closed", 1)
                     at += call.feed(memoryview(arrived)[at:end], ("INTERNAL", "waited in vain"))
-                call.limit_checked = call.obstacle is PublishWaitReason.PAYLOAD_LIMIT
+                call.limit_checked = call.wait_reason is PublishWaitReason.PAYLOAD_LIMIT
         except ValueError:
             return True
         arrived = arrived[end:]

@@ -162,7 +162,7 @@ class ConsumeCall:
                 tasks.start_soon(self._send_heartbeats)
                 tasks.start_soon(self._store_checkpoints)
                 tasks.start_soon(self._watch, tasks.cancel_scope)
-                self._cluster.request.inlet.intake = self._responses.take_commits
+                self._cluster.request.inlet.inline_handler = self._responses.take_commits
                 async for request in requests:
                     self._responses.commit(request)
                     if self._failure is not None:
