@@ -21,8 +21,10 @@ from test_cli_backup import delete, position
 from test_object_backups import at, held, listed, values
 
 from liftbridge import client as lc
+from liftbridge.backup.objects.incremental import IncrementalBackup
 from liftbridge.backup.objects.pruning import KeepPolicy
 from liftbridge.backup.objects.upload import back_up
+from liftbridge.backup.reporting import BackupError
 from liftbridge.cli.common.output import TerminalReporter
 from liftbridge.client import Timestamp, sync
 from liftbridge.tables import TableError, table
@@ -284,6 +286,31 @@ def test_history_survives_a_damaged_manifest_and_an_object_that_was_sent_again(s
     assert archive.read(midnights[1]) == (of_day(1, 2, 3, 4), [])
     with pytest.raises(TableError):
         table(archive.name, source=f"{url}#2", start=Timestamp(midnights[0]))
+
+
+def make_unreadable(patch):
+    """Let backups find no leader for any partition."""
+
+    async def contents(self):
+        for name in self._names:
+            self._record_unreadable(name, 0, "its leader does not answer")
+        return {}
+
+    patch.setattr(IncrementalBackup, "_contents", contents)
+
+
+def test_lost_object_is_sent_again_after_an_incomplete_backup(s3, archive, monkeypatch):
+    begin = time.time_ns()
+    for day in range(3):
+        publish_many(archive.stubs, archive.name, of_day(day))
+        archive.back_up()
+    s3.delete(archive.url, sorted(s3.objects(archive.url, "data/"))[1])
+    with monkeypatch.context() as patch, pytest.raises(BackupError, match="incomplete"):
+        make_unreadable(patch)
+        archive.back_up()
+    archive.back_up()
+    assert values(archive.name, archive.url) == of_day(0, 1, 2)
+    assert archive.read(begin) == (of_day(0, 1, 2), [])
 
 
 def test_backups_are_kept_by_age(shared, s3, archive):

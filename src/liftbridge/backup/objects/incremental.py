@@ -217,7 +217,8 @@ class IncrementalBackup(StreamExporter):
                     kept.compacted = old.compacted
                     kept.erasures = old.erasures
                     kept.knows_expiry = old.knows_expiry
-                    kept.objects.extend(filter(self._is_usable, old.objects))
+                    # End before a lost object, because the next backup continues after the last one.
+                    kept.objects.extend(takewhile(self._is_usable, old.objects))
         for name, count in self.missed.items():
             self._reporter.note(
                 f"retention or a purge has removed {counted(count, 'message')} of stream {name} since backup "
