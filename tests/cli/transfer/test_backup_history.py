@@ -313,6 +313,20 @@ def test_lost_object_is_sent_again_after_an_incomplete_backup(s3, archive, monke
     assert archive.read(begin) == (of_day(0, 1, 2), [])
 
 
+def test_gaps_of_an_incomplete_backup_are_not_reported_if_the_next_one_fills_them(
+    archive, monkeypatch, caplog
+):
+    begin = time.time_ns()
+    publish_many(archive.stubs, archive.name, of_day(0))
+    end = time.time_ns()
+    with monkeypatch.context() as patch, pytest.raises(BackupError, match="incomplete"):
+        make_unreadable(patch)
+        archive.back_up()
+    archive.back_up()
+    assert archive.read(begin, end) == (of_day(0), [])
+    assert "its leader does not answer" not in caplog.text
+
+
 def test_backups_are_kept_by_age(shared, s3, archive):
     name, url = archive.name, archive.url
     midnights = archive.days(4)

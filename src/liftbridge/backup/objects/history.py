@@ -285,7 +285,7 @@ class BackupHistory:
                 self._current.add(name)
             elif not stream.is_in(manifest):
                 continue
-            elif is_base:
+            elif is_base or (manifest.summary.complete and not stream.source.summary.complete):
                 stream.source = manifest
                 self._current.add(name)
             stream.add(manifest, self._is_stored)
