@@ -392,7 +392,9 @@ def test_offsets_that_got_other_messages_are_sent_again(tmp_path, url, written):
     assert "has lost messages that the last backup has" in done.err
     assert f"sent {written} message" in done.out
     assert values("s", url) == [b"kept"] * 2 + [b"other"] * written
-    assert values("s", url, start=Timestamp(1)) == values("s", url)
+    history = table("s", source=url, start=Timestamp(1))
+    assert read(history)["value"].to_pylist() == values("s", url)
+    assert ["lost its newest messages" in each.reason for each in history.uncovered] == [True]
 
 
 def test_incomplete_backups_replace_no_complete_one(tmp_path, url):

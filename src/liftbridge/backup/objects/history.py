@@ -35,6 +35,10 @@ _MISSED_DELETIONS = (
     "compaction has removed deletions between two backups, so only the later one is used; read the earlier "
     "one by its number for the values that were deleted or replaced since"
 )
+_TRUNCATED = (
+    "the partition has lost its newest messages, and others may have their offsets; read an earlier backup "
+    "by its number for the lost ones"
+)
 _RECREATED = "the stream was recreated then; end the read earlier to get the messages of its predecessor"
 
 _first_offset = attrgetter("first_offset")
@@ -108,7 +112,7 @@ class _PartitionHistory:
         self._is_stored = is_stored
         self._lost: list[range] = []  # the offsets of objects that the storage lacks
         self._missing: list[tuple[range, int]] = []  # offsets that no backup has, and when that was found
-        self._discarded: list[tuple[int, int]] = []  # the periods that were left out for missed deletions
+        self._discarded: list[tuple[str, int, int]] = []  # what later backups have replaced, as in `gaps`
 
     def add(
         self,
@@ -126,15 +130,26 @@ class _PartitionHistory:
         if only_erasures and not (replaces and new.first_offset < self.end):
             return
         if new.missed_deletions != stored.missed_deletions and stored.objects:
-            self._discarded.append((stored.objects[0].first_time - 1, manifest.summary.created))
+            after = stored.objects[0].first_time - 1
+            self._discarded.append((_MISSED_DELETIONS, after, manifest.summary.created))
             self._end_before(0)
-        elif replaces or new.truncations != stored.truncations:
+        elif new.truncations != stored.truncations:
+            self._record_truncation(new)
+            self._end_before(new.first_offset)
+        elif replaces:
             self._end_before(new.first_offset)
         elif lost := [offsets for offsets in self._lost if offsets.stop > new.first_offset]:
             self._end_before(max(lost[0].start, new.first_offset))
         stored.truncations = new.truncations
         stored.missed_deletions = new.missed_deletions
         self._append(manifest, new)
+
+    def _record_truncation(self, new: backup_pb2.StoredPartition) -> None:
+        """Record the period of the objects that the backup after a truncation could not reuse."""
+        reused = {each.name for each in new.objects}
+        overlapping = (each for each in self.stored.objects if each.last_offset >= new.first_offset)
+        if replaced := [each for each in overlapping if each.name not in reused]:
+            self._discarded.append((_TRUNCATED, replaced[0].first_time - 1, replaced[-1].newest_time + 1))
 
     def _append(self, manifest: BackupManifest, new: backup_pb2.StoredPartition) -> None:
         stored = self.stored
@@ -183,8 +198,7 @@ class _PartitionHistory:
                 begins_after = following.first_offset >= missing.stop
                 before = min(before, following.first_time if begins_after else following.newest_time)
             yield _NOT_KEPT if after == EARLIEST else _BETWEEN_BACKUPS, after, before
-        for after, before in self._discarded:
-            yield _MISSED_DELETIONS, after, before
+        yield from self._discarded
 
 
 class _StreamHistory:
