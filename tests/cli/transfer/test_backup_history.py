@@ -6,6 +6,7 @@ import json
 import random
 import time
 from collections import Counter
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -325,6 +326,31 @@ def test_gaps_of_an_incomplete_backup_are_not_reported_if_the_next_one_fills_the
     archive.back_up()
     assert archive.read(begin, end) == (of_day(0), [])
     assert "its leader does not answer" not in caplog.text
+
+
+def test_period_of_a_lagging_mirror_is_read_from_later_backups(archive, monkeypatch):
+    begin = time.time_ns()
+    publish_many(archive.stubs, archive.name, of_day(0))
+    copied_until = time.time_ns()
+    publish_many(archive.stubs, archive.name, of_day(1))
+    end = time.time_ns()
+    original = IncrementalBackup._contents
+
+    async def of_lagging_mirror(self):
+        lagging = {"high_watermark": 2, "next_offset": 3, "mirror_time": copied_until}
+        return {place: replace(each, **lagging) for place, each in (await original(self)).items()}
+
+    with monkeypatch.context() as patch:
+        patch.setattr(IncrementalBackup, "_contents", of_lagging_mirror)
+        archive.back_up()
+        archive.back_up()
+    found, (gap,) = archive.read(begin, end)
+    assert (found, gap.since, gap.until, "mirror" in gap.reason) == (of_day(0), copied_until, end, True)
+    assert archive.read(begin, copied_until) == (of_day(0), [])
+    archive.back_up()
+    archive.cluster.purge_stream(archive.name, before_offset=6)
+    archive.back_up()
+    assert archive.read(begin, end) == (of_day(0, 1), [])
 
 
 def test_backups_are_kept_by_age(shared, s3, archive):

@@ -25,7 +25,7 @@ from liftbridge.backup.coverage import BACKUP_ENDS
 from liftbridge.backup.objects.manifest import BackupManifest
 from liftbridge.core.metadata.erasures import KEPT, keys_at
 from liftbridge.proto import api_pb2, backup_pb2
-from liftbridge.protocol.coverage import EARLIEST, Period, UncoveredPeriod
+from liftbridge.protocol.coverage import EARLIEST, LATEST, Period, UncoveredPeriod
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 
 _NOT_KEPT = "the kept backups do not reach back that far"
@@ -39,6 +39,7 @@ _TRUNCATED = (
     "the partition has lost its newest messages, and others may have their offsets; read an earlier backup "
     "by its number for the lost ones"
 )
+_MIRROR_LAGS = "the stream is a mirror, and had not copied these messages at its last backup"
 _RECREATED = "the stream was recreated then; end the read earlier to get the messages of its predecessor"
 
 _first_offset = attrgetter("first_offset")
@@ -93,6 +94,7 @@ class _PartitionHistory:
         stored: the merged entry. Its `next_offset` is -1 until a backup could read the partition.
         end: the offset up to which backups have read the partition.
         read_at: when the last backup was made that could read all of it.
+        mirror_time: the time up to which it had all messages then. `LATEST` unless it was a mirror.
         replaced_from: the lowest offset from which on no message with an unlisted erasure is left.
     """
 
@@ -108,6 +110,7 @@ class _PartitionHistory:
         self.erasures = _ErasureHistory(first.erasures)
         self.end = 0
         self.read_at = EARLIEST
+        self.mirror_time = LATEST
         self.replaced_from = 0
         self._is_stored = is_stored
         self._lost: list[range] = []  # the offsets of objects that the storage lacks
@@ -168,6 +171,8 @@ class _PartitionHistory:
             stored.next_offset = max(self.end, new.next_offset)
         if manifest.is_whole(new):
             self.read_at = manifest.summary.created
+            newest = stored.objects[-1].newest_time if stored.objects else EARLIEST
+            self.mirror_time = max(new.mirror_time, newest) if new.mirror_time else LATEST
 
     def _end_before(self, offset: int) -> None:
         """Leave out the messages from an offset on."""
@@ -268,8 +273,8 @@ class _StreamHistory:
 class BackupHistory:
     """The streams in successive backups.
 
-    Call `add` for the backups up to the first complete one after the period, and then `add_erasures` for
-    later ones, always from the oldest to the newest.
+    Call `add` for the backups up to the first complete one after the period, and for further ones while
+    `has_lagging_mirror`. Then call `add_erasures` for the rest, always from the oldest to the newest.
 
     Arguments:
         names: the streams that the reader asks for. They are kept even if they were deleted during the
@@ -319,6 +324,11 @@ class BackupHistory:
         parent = self._streams.get(name.removesuffix(DEAD_LETTER_SUFFIX))
         return parent is not None and parent.source is manifest
 
+    def has_lagging_mirror(self) -> bool:
+        """Return whether a mirror had not reached the end of the period, so that later backups have more."""
+        partitions = (each for stream in self._requested() for each in stream.partitions.values())
+        return self._period.has_end and any(each.mirror_time < self._period.until for each in partitions)
+
     def has_all_erasures_with(self, manifest: BackupManifest) -> bool:
         """Return whether a later backup lists all further erasures, so that none before it is needed."""
         return all(stream.has_all_erasures_with(manifest) for stream in self._requested())
@@ -356,6 +366,8 @@ class BackupHistory:
                     gaps.append((_NOT_READ, partition.read_at, newest))
                 if period.has_end:
                     gaps.append((BACKUP_ENDS, newest, period.until))
+                    if partition.mirror_time < partition.read_at:
+                        gaps.append((_MIRROR_LAGS, partition.mirror_time, partition.read_at))
                 for reason, after, before in gaps:
                     yield from period.uncovered(stream.name, number, reason, after=after, before=before)
 

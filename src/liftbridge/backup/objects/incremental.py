@@ -301,6 +301,7 @@ class IncrementalBackup(StreamExporter):
         new.missed_deletions += missed
         new.compacted = self._compacted.get(name, True)
         new.erasures = found.erasures or 0
+        new.mirror_time = 0 if found.mirror_time is None else max(found.mirror_time, 1)
         changed = truncated or new.compacted or old.compacted or new.erasures != old.erasures
         new.knows_expiry = True
         grown = not changed and old.knows_expiry and found.first_offset >= old.first_offset

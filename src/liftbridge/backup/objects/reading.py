@@ -63,7 +63,7 @@ class _ChosenBackups(NamedTuple):
     Attributes:
         older: those that add older messages. One that cannot be read is left out.
         required: those that describe the end of the period.
-        later: those that may list erasures of its messages.
+        later: those that may list erasures of its messages, or have messages that a mirror has copied late.
     """
 
     older: Sequence[int]
@@ -128,7 +128,11 @@ class ObjectBackupReader:
         history = BackupHistory(period, streams, lambda each: not chosen.older or each.name in self._listed)
         for manifest in filter(None, prefetched(load, numbers_in_period, PREFETCHED_OBJECTS)):
             history.add(manifest)
-        self._add_erasures(history, chosen.later)
+        later = list(chosen.later)
+        while later and history.has_lagging_mirror():
+            if (following := load(later.pop(0))) is not None:
+                history.add(following)
+        self._add_erasures(history, later)
         for text in history.warnings():
             self._tell(text)
         merged = history.merged()
