@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from typing import TypeVar
 
+PREFETCHED_SUMMARIES = 8
+
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 

@@ -34,10 +34,8 @@ from liftbridge.backup.objects.manifest import (
     summary,
     write_times,
 )
-from liftbridge.backup.objects.prefetch import prefetched
+from liftbridge.backup.objects.prefetch import PREFETCHED_SUMMARIES, prefetched
 from liftbridge.backup.objects.store import ObjectMissingError, ObjectStore
-
-_PREFETCHED_SUMMARIES = 8
 
 
 @dataclass(frozen=True)
@@ -94,7 +92,7 @@ def _needed_by(store: ObjectStore, kept: Sequence[int]) -> Callable[[str], bool]
     names = set[str]()
     senders = set[int]()
     parent_run = None
-    for each in prefetched(lambda number: summary(store, number), kept, _PREFETCHED_SUMMARIES):
+    for each in prefetched(lambda number: summary(store, number), kept, PREFETCHED_SUMMARIES):
         if each.parent_run == parent_run and each.number not in kept[-2:]:
             senders.add(each.number)
         else:

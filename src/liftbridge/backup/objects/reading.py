@@ -34,7 +34,7 @@ from liftbridge.backup.objects.manifest import (
     numbers,
     summary,
 )
-from liftbridge.backup.objects.prefetch import prefetched
+from liftbridge.backup.objects.prefetch import PREFETCHED_SUMMARIES, prefetched
 from liftbridge.backup.objects.store import (
     ListedObject,
     ObjectMissingError,
@@ -51,7 +51,6 @@ from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.util.formatting import time_as_text
 
 PREFETCHED_OBJECTS = 3
-PREFETCHED_SUMMARIES = 8
 _LIST = "`liftbridge restore {} --list` shows the backups"
 
 _T = TypeVar("_T")
