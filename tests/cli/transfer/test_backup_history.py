@@ -50,12 +50,13 @@ class Archive:
     def __init__(self, server, client, url, **settings):
         self.url, self.stubs, self.cluster = url, server.api(), client.cluster
         self.name = create(self.stubs, **settings)
+        self.notes = []
         self._address = server.address
 
     def back_up(self, *, full=False, keep=None):
         async def run():
             async with lc.connect(self._address) as client:
-                reporter = TerminalReporter(lambda text: None)
+                reporter = TerminalReporter(self.notes.append)
                 await back_up(self.url, client, [self.name], reporter, full=full, keep=keep, deletions=True)
 
         trio.run(run)
@@ -180,6 +181,23 @@ def test_messages_that_are_removed_during_a_backup_are_a_gap(shared, archive, mo
     archive.back_up()
     found, (gap,) = archive.read(midnights[0])
     assert (found, "between two backups" in gap.reason) == ([*of_day(0), b"kept"], True)
+
+
+def test_removal_of_saved_messages_during_a_backup_is_no_truncation(archive, monkeypatch):
+    from liftbridge.backup.objects.incremental import IncrementalBackup
+
+    midnights = archive.days(1)
+    publish(archive.stubs, archive.name, b"new")
+    original = IncrementalBackup._message_at
+
+    def overtaken(self, *arguments):
+        archive.cluster.purge_stream(archive.name, before_offset=3)
+        return original(self, *arguments)
+
+    monkeypatch.setattr(IncrementalBackup, "_message_at", overtaken)
+    archive.back_up()
+    assert archive.notes == []
+    assert archive.read(midnights[0]) == ([*of_day(0), b"new"], [])
 
 
 def test_periods_before_and_after_the_kept_backups_are_not_covered(archive):

@@ -137,8 +137,7 @@ class _PartitionHistory:
             self._discarded.append((_MISSED_DELETIONS, after, manifest.summary.created))
             self._end_before(0)
         elif new.truncations != stored.truncations:
-            self._record_truncation(new)
-            self._end_before(new.first_offset)
+            self._truncate(new, new.objects[0].first_offset if new.objects else manifest.end_of(new))
         elif replaces:
             self._end_before(new.first_offset)
         elif lost := [offsets for offsets in self._lost if offsets.stop > new.first_offset]:
@@ -147,12 +146,14 @@ class _PartitionHistory:
         stored.missed_deletions = new.missed_deletions
         self._append(manifest, new)
 
-    def _record_truncation(self, new: backup_pb2.StoredPartition) -> None:
-        """Record the period of the objects that the backup after a truncation could not reuse."""
+    def _truncate(self, new: backup_pb2.StoredPartition, first_read: int) -> None:
+        """Make room for the objects of the backup after a truncation, and record which ones they replace."""
+        first = max(new.first_offset, first_read)
         reused = {each.name for each in new.objects}
-        overlapping = (each for each in self.stored.objects if each.last_offset >= new.first_offset)
+        overlapping = (each for each in self.stored.objects if each.last_offset >= first)
         if replaced := [each for each in overlapping if each.name not in reused]:
             self._discarded.append((_TRUNCATED, replaced[0].first_time - 1, replaced[-1].newest_time + 1))
+        self._end_before(first)
 
     def _append(self, manifest: BackupManifest, new: backup_pb2.StoredPartition) -> None:
         stored = self.stored

@@ -335,6 +335,8 @@ class IncrementalBackup(StreamExporter):
         if message is None:
             return True
         parsed = decode_stored(message)
+        if parsed.offset > last.last_offset:
+            return True  # retention or a purge has just removed that message, so the read began after it
         if parsed.offset == last.last_offset:
             return zlib.crc32(stored_form(message)) == last.last_checksum
         # The last backed-up message has expired, or was erased or compacted, so we got one with a lower
