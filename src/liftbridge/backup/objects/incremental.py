@@ -283,7 +283,7 @@ class IncrementalBackup(StreamExporter):
             missed = (
                 bool(objects)
                 and self._compacted.get(name, True)
-                and await self._lacks_deletions(name, number, objects[-1])
+                and await self._lacks_deletions(name, number, objects[-1], found.high_watermark)
             )
         except lc.NotFoundError:
             raise
@@ -318,10 +318,14 @@ class IncrementalBackup(StreamExporter):
         await self._cutter.cut()
         new.next_offset = max([found.high_watermark, *(each.last_offset for each in new.objects[-1:])]) + 1
 
-    async def _lacks_deletions(self, name: str, number: int, last: backup_pb2.StoredObject) -> bool:
+    async def _lacks_deletions(
+        self, name: str, number: int, last: backup_pb2.StoredObject, high_watermark: int
+    ) -> bool:
         """Return whether compaction has removed deletions that came after the previous backup."""
+        start = last.last_offset + 1
+        # The stop position "latest" would need the permission FetchPartitionMetadata.
         async with self._client.subscribe(
-            name, number, start=last.last_offset + 1, stop="latest", resume=True, keep_paused=True
+            name, number, start=start, stop=max(start, high_watermark), resume=True, keep_paused=True
         ) as messages:
             return messages.deletions_removed
 
