@@ -42,7 +42,7 @@ from liftbridge.client._streams.stream_subjects import (
     subjects_of,
 )
 from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscription
-from liftbridge.client._subscribe.coverage import warn_of_uncovered
+from liftbridge.client._subscribe.coverage import period_between, warn_of_uncovered
 from liftbridge.client._subscribe.default_partition import DefaultPartitionSubscription
 from liftbridge.client._subscribe.latest import LatestMessageSearch
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
@@ -79,7 +79,6 @@ from liftbridge.client.values import (
     wrong_type,
 )
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.coverage import Period
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.names import CURSORS_STREAM, STREAM_CREATED_HEADER
@@ -814,8 +813,15 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         """Fetch the current end of each partition, for `_consumer_until`."""
         return await fetch_ends(self._router, stream, self._options.timeout)
 
-    async def _warn_of_uncovered(self, stream: str, partition: int, period: Period) -> None:
-        """Log what a subscription would, for a reader that applies its stop time itself."""
+    async def _warn_of_uncovered(
+        self,
+        stream: str,
+        partition: int,
+        older: StartPosition | StopPosition,
+        newer: StartPosition | StopPosition,
+    ) -> None:
+        """Log what a subscription between two positions would, for a reader that does not open one."""
+        period = period_between(older, newer)
         await warn_of_uncovered(self._router, stream, partition, period, self._options.timeout)
 
     def _consumer_until(

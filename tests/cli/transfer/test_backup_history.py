@@ -465,6 +465,9 @@ def test_servers_files_and_directories_say_what_they_do_not_cover(tmp_path):
             ["--reverse", "--to", at(begin)],
         ):
             assert cli(server, "subscribe", name, *flags).err.count("is not covered in partition 0") == 1
+        for end_flags in (["--until-end"], ["--to", at(end)]):
+            said = cli(server, "subscribe", name, "-a", "--from", at(begin), *end_flags).err
+            assert said.count("is not covered in partition 1") == 1  # although it has no message left
         assert cli(server, "subscribe", name, "-p", "2", "--from", at(begin), "--until-end").err == ""
 
         done = cli(server, "restore", file, "--as", "copy", "--from", at(middle), "--until", "now")

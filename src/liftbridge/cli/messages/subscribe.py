@@ -37,7 +37,6 @@ from liftbridge.cli.messages.formats import add_format_flags, formatter_of
 from liftbridge.cli.messages.group_member import add_group_flags, group_flags_problem, subscribe_as_member
 from liftbridge.cli.messages.positions import add_positions, check_offsets, check_positions
 from liftbridge.cli.messages.subscribe_stored import print_stored
-from liftbridge.protocol.coverage import LATEST, Period
 from liftbridge.util.progress import ProgressBar
 from liftbridge.util.time_order import in_time_order
 
@@ -260,6 +259,8 @@ class _PartitionReader:
                 elif _has_stored(start, ends[number]):
                     source = self._messages(number, start, self._end(ends[number]))
                 else:
+                    if self._stop == "latest" or is_time(self._stop):  # so no subscription follows
+                        await self._client._warn_of_uncovered(self._info.name, number, start, self._stop)
                     continue
                 sources[number] = await stack.enter_async_context(aclosing(source))
             merged = await stack.enter_async_context(aclosing(in_time_order(sources, reverse=reverse)))
@@ -339,8 +340,7 @@ class _PartitionReader:
 
         floor = nanoseconds_of(stop) if reverse and is_time(stop) else None  # type: ignore[arg-type]
         if floor is not None:
-            ceiling = nanoseconds_of(start) if is_time(start) else LATEST  # type: ignore[arg-type]
-            await self._client._warn_of_uncovered(self._options.stream, number, Period(floor, ceiling))
+            await self._client._warn_of_uncovered(self._info.name, number, stop, start)
         subscription = self._client.subscribe(
             self._options.stream,
             number,

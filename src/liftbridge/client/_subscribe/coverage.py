@@ -3,13 +3,30 @@
 from __future__ import annotations
 
 import logging
+from datetime import datetime
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client.errors import PermissionDeniedError, RpcError
+from liftbridge.client.values import Timestamp, nanoseconds_of
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.coverage import REMOVED, Period, UncoveredPeriod, describe_uncovered
+from liftbridge.protocol.coverage import (
+    EARLIEST,
+    LATEST,
+    REMOVED,
+    Period,
+    UncoveredPeriod,
+    describe_uncovered,
+)
 
 logger = logging.getLogger("liftbridge.client")
+
+
+def period_between(older: object, newer: object) -> Period:
+    """Return the period between two positions. A position that is not a time leaves its end open."""
+    return Period(
+        nanoseconds_of(older) if isinstance(older, (datetime, Timestamp)) else EARLIEST,
+        nanoseconds_of(newer) if isinstance(newer, (datetime, Timestamp)) else LATEST,
+    )
 
 
 async def find_uncovered(

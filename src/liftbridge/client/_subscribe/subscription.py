@@ -40,7 +40,7 @@ import anyio.lowlevel
 from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, RetryBudget, is_temporary
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._subscribe.coverage import warn_of_uncovered
+from liftbridge.client._subscribe.coverage import period_between, warn_of_uncovered
 from liftbridge.client._subscribe.responses import ReceivedBatch, Response, decoded, encoded, record_at
 from liftbridge.client._tracing.tracing import receiving
 from liftbridge.client._util.time_slice import TimeSliceTimer
@@ -78,7 +78,7 @@ from liftbridge.client.values import (
     partition_of,
 )
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.coverage import EARLIEST, LATEST, Period
+from liftbridge.protocol.coverage import Period
 from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFilter
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.names import GAPS_HEADER
@@ -158,10 +158,8 @@ class SubscriptionSpec:
     @property
     def period(self) -> Period:
         """The range of times, without the positions that are not times."""
-        older, newer = (self.stop, self.start) if self.reverse else (self.start, self.stop)
-        return Period(
-            nanoseconds_of(older) if isinstance(older, (datetime, Timestamp)) else EARLIEST,
-            nanoseconds_of(newer) if isinstance(newer, (datetime, Timestamp)) else LATEST,
+        return (
+            period_between(self.stop, self.start) if self.reverse else period_between(self.start, self.stop)
         )
 
     @property
