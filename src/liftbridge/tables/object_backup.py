@@ -46,9 +46,21 @@ class ObjectBackupSource:
         self._uncovered = [
             each for each in uncovered if each.stream == query.stream and each.partition in numbers
         ]
+        if not query.period.has_start and any(
+            each.first_offset > (query.first or 0) for each in self._partitions
+        ):
+            self._suggest_start_time()
         for gap in manifest.gaps:
             if gap_affects(gap, query.stream, numbers):
                 logger.warning("%s: %s", store, gap_text(gap))
+
+    def _suggest_start_time(self) -> None:
+        with _table_errors():
+            if self._reader.has_older_backups(self._manifest):
+                logger.warning(
+                    "older backups may have older messages of stream %r; give a start time to read them too",
+                    self._query.stream,
+                )
 
     def read(self, enough: Container[int] | None = None) -> Generator[SourceItem, None, None]:
         yield from self._uncovered

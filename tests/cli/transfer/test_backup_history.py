@@ -212,6 +212,29 @@ def test_periods_before_and_after_the_kept_backups_are_not_covered(archive):
     assert (found, whole.since, whole.until) == ([], midnights[0], midnights[1])
 
 
+def test_reads_say_what_else_the_history_has_or_lacks(shared, client, url, caplog):
+    archive = Archive(shared, client, url, compactEnabled=nullable(True))
+    midnights = archive.days(1)
+    assert (values(archive.name, url), caplog.text) == (of_day(0), "")
+    archive.days(3)
+    values(archive.name, url)
+    assert "give a start time" in caplog.text
+    archive.read(midnights[0])
+    assert "is compacted, so its history lacks" in caplog.text
+
+
+def test_key_that_only_the_history_has_can_be_erased(shared, archive):
+    midnights = archive.days(3)
+    assert (
+        "publish a message with it" in cli(shared, "stream", "erase-key", archive.name, "day0", "--yes").err
+    )
+    publish(archive.stubs, archive.name, b"", key=b"day0")
+    cli(shared, "stream", "erase-key", archive.name, "day0", "--yes")
+    archive.cluster.delete_message(archive.name, [3])
+    archive.back_up()
+    assert archive.read(midnights[0]) == (of_day(1, 2)[1:], [])
+
+
 def test_erasures_of_later_backups_apply_to_the_whole_history(shared, s3, archive):
     name, stubs, cluster = archive.name, archive.stubs, archive.cluster
     begin = time.time_ns()

@@ -36,13 +36,18 @@ class KeyErasureReport:
 
     @property
     def notes(self) -> list[str]:
-        """The other streams in which the key may have to be erased."""
+        """The other places in which the key may have to be erased."""
         notes = []
         dead = plain(self.stream + DEAD_LETTER_SUFFIX)
         if self.has_dead_letters:
             notes.append(f"dead letters may have copies: erase the key in stream {dead} too")
         if not all(each.offsets for each in self.partitions):
             notes.append("if a mirror keeps messages longer than this stream, erase the key there too")
+        if not any(each.offsets for each in self.partitions):
+            notes.append(
+                "reads of the history in object storage still return the key; to hide it there, publish a "
+                "message with it to its partition, and erase it again"
+            )
         notes.append("a mirror on a release before 0.6.0 may keep older values: upgrade it, and erase there")
         return notes
 

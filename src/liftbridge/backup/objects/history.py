@@ -144,6 +144,7 @@ class _PartitionHistory:
             self._end_before(max(lost[0].start, new.first_offset))
         stored.truncations = new.truncations
         stored.missed_deletions = new.missed_deletions
+        stored.compacted |= new.compacted
         self._append(manifest, new)
 
     def _truncate(self, new: backup_pb2.StoredPartition, first_read: int) -> None:
@@ -373,8 +374,13 @@ class BackupHistory:
                     yield from period.uncovered(stream.name, number, reason, after=after, before=before)
 
     def warnings(self) -> Iterator[str]:
-        """Yield a warning for each partition whose erased messages cannot all be left out."""
+        """Yield what a reader should know besides the uncovered periods."""
         for stream in self._requested():
+            if self._period.has_start and any(each.stored.compacted for each in stream.partitions.values()):
+                yield (
+                    f"stream {stream.name!r} is compacted, so its history lacks the values that compaction "
+                    "has removed before a backup read them"
+                )
             for number, partition in stream.partitions.items():
                 objects = objects_in(partition.stored.objects, self._period)
                 if not objects or not partition.erasures.has_unlisted:

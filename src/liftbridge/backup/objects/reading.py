@@ -3,7 +3,7 @@
 | start time | end time | backups |
 |---|---|---|
 | no | no | the newest complete one |
-| no | yes | the last complete one before the end, and the first after it |
+| no | yes | from the last complete one before the end to the first after it |
 | yes | any | also all others back to the last complete one before the start, and the erasures of later ones |
 
 `history.py` merges their manifests. An address with a number names the only backup to read.
@@ -161,9 +161,13 @@ class ObjectBackupReader:
             raise BackupError(
                 f"{self.store} has no complete backup; check the path", BackupFailureKind.NOT_FOUND
             )
-        others = sorted({*seen} - {*required}) if period.has_start else []
+        others = sorted({*seen} - {*required})
         split = bisect_left(others, required[-1])
-        return _ChosenBackups(others[:split], required, others[split:])
+        return _ChosenBackups(others[:split], required, others[split:] if period.has_start else [])
+
+    def has_older_backups(self, manifest: BackupManifest) -> bool:
+        """Return whether a read with a start time could use backups that are older than `manifest`."""
+        return self._address.number is None and min(numbers(self.store), default=0) < manifest.summary.number
 
     def _add_erasures(
         self, history: BackupHistory, later: Sequence[int], newest: BackupManifest | None = None
