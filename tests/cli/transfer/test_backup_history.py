@@ -223,7 +223,8 @@ def test_reads_say_what_else_the_history_has_or_lacks(shared, client, url, caplo
     assert "is compacted, so its history lacks" in caplog.text
 
 
-def test_key_that_only_the_history_has_can_be_erased(shared, archive):
+def test_key_that_only_the_history_has_can_be_erased(shared, client, url):
+    archive = Archive(shared, client, url, segmentMaxBytes=nullable(1))  # so that a purge deletes files
     midnights = archive.days(3)
     assert (
         "publish a message with it" in cli(shared, "stream", "erase-key", archive.name, "day0", "--yes").err

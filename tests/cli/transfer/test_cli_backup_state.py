@@ -301,13 +301,13 @@ def test_erasure_names_the_remaining_copies(shared, client):
     assert again["dead_letters"] == []
 
 
-def test_documented_rights_are_enough_and_missing_ones_are_named(tmp_path, file):
+def test_documented_rights_are_enough_and_missing_ones_are_named(tmp_path, file, url):
     files = Files(tmp_path / "files")
     everywhere = ("FetchMetadata", "Status", "DescribeStreams", "ExportStream", "DescribeQueues")
     on_stream = ("CreateStream", "RecordSubject", "Publish", "Subscribe", "SetCursor")
     files.write_policy(
         *(f"p, ann, *, {each}" for each in everywhere),
-        *(f"p, ann, s, {each}" for each in on_stream),
+        *(f"p, ann, {name}, {each}" for name in ("s", "compacted") for each in on_stream),
         *(f"p, bob, *, {each}" for each in ("FetchMetadata", "BeginRestore", "RestoreMessages")),
         *(
             f"p, bob, {name}, {each}"
@@ -321,10 +321,14 @@ def test_documented_rights_are_enough_and_missing_ones_are_named(tmp_path, file)
     with Server(tmp_path / "server", config) as server:
         with sync.connect(server.address, tls=tls, token=token) as client:
             with_jobs_in_each_state(client, "s")
+            client.create_stream("compacted", compact_enabled=True)
+            client.publish("compacted", b"value", key=b"key")
         login = {
             "LIFTBRIDGE_CLIENT_TOKEN": token,
             "LIFTBRIDGE_CLIENT_TLS_CA": str(files.directory / "ca.pem"),
         }
+        for _ in range(2):  # the second backup also checks for removed deletions
+            cli(server, "backup", "compacted", "-o", url, **login)
         assert "allow this login Subscribe" in cli(server, "backup", "s", "-o", file, **login).err
         said = cli(server, "restore", file, "--dry-run", **login).err
         assert ("lacks the dead letters" in said, "BeginRestore" in said) == (True, True)
