@@ -6,6 +6,9 @@
 Here is what the server's own code is answerable for: the time between two switches of tasks, as CPU time of
 the loop's thread, while `liftbridge-bench` runs. The longest steps are printed with the line at which the
 task stopped after them, and with what Python's garbage collector took of them.
+
+The poller handles sockets for a whole slice in one step, unless another task becomes ready
+(`native/wire/poll.pxi`). Its step holds the loop only from then on, or once it has exceeded the slice.
 """
 
 from __future__ import annotations
@@ -33,10 +36,12 @@ from liftbridge.bench.server import command
 from liftbridge.broker.app import ServerAddresses
 from liftbridge.cli.flags import parse_flags
 from liftbridge.cli.servers.server import run_server
+from liftbridge.net.poller import current_poller
 
 WORKLOADS = by_name("ingest", "publish", "subscribe", "e2e", "mixed")
 BOUNDS_MS = (1.0, 2.0, 5.0, 10.0)
 LONGEST = 5
+POLLER_SLICE_MS = 25.0
 STREAM_PARTITIONS = 100
 
 
@@ -56,16 +61,25 @@ class Steps(trio.abc.Instrument):
         self._number = 0
         self._began = 0
         self._collected = 0
+        self._other_ready_at = 0
+
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        self._other_ready_at = self._other_ready_at or time.thread_time_ns()
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         self._collected = 0
+        is_waited_for = trio.lowlevel.current_statistics().tasks_runnable
         self._began = time.thread_time_ns()
+        self._other_ready_at = self._began if is_waited_for else 0
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         if not self._began:  # the step in which this was added
             return
-        took = (time.thread_time_ns() - self._began) / 1e6
+        now = time.thread_time_ns()
+        took = (now - self._began) / 1e6
         self.cpu_ms += took
+        if (poller := current_poller()) is not None and task is poller.task:
+            took = max(took - POLLER_SLICE_MS, (now - (self._other_ready_at or now)) / 1e6)
         if took < BOUNDS_MS[0]:
             return
         for bound in BOUNDS_MS:
