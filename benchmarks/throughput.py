@@ -58,10 +58,9 @@ class Workload:
 
 
 BATCHES, SINGLE = {"system": "batches"}, {"system": "liftbridge"}
-NO_COPIES = {"settings": json.dumps({"natsCopies": {"value": False}})}
 SYSTEMS = {
     "batches": System("Liftbridge", "liftbridge", BATCHES, color="#1565c0"),
-    "no-copies": System("Liftbridge, no copies", "liftbridge", BATCHES | NO_COPIES, color="#64b5f6"),
+    "subscribed": System("Liftbridge, NATS subscriber", "liftbridge", BATCHES, color="#64b5f6"),
     "kafka": System("Kafka, no linger", "kafka", {"system": "kafka"}, color="#616161"),
     "kafka-linger": System(
         "Kafka, default linger", "kafka", {"system": "kafka", "linger": True}, color="#616161"
@@ -72,13 +71,13 @@ SYSTEMS = {
     "grpcio-batches": System("grpcio, batches", "liftbridge", BATCHES),
 }
 KAFKA, GRPCIO = ("kafka", "kafka-linger"), ("grpcio-batches", "grpcio")
-PUBLISHERS = ("batches", "no-copies", *KAFKA, "jetstream")
+PUBLISHERS = ("batches", "subscribed", *KAFKA, "jetstream")
 
 
 def _events(messages: int, settings: Settings, partitions: int, groups: int = 0) -> Workload:
     """Return a workload in which producers send keyed messages, and a reader or some groups follow."""
     load = Load("events", messages, clients=PRODUCERS)
-    return Workload(load, settings, ("batches", "no-copies", *KAFKA), partitions, groups)
+    return Workload(load, settings, ("batches", "subscribed", *KAFKA), partitions, groups)
 
 
 WORKLOADS = {
@@ -150,6 +149,8 @@ def _measure(
                 **system.flags,
                 "prefix": f"{key}-{load.mode}-{size}-{workload.partitions}-{workload.groups}-",
             }
+            if key == "subscribed":
+                flags["subscriber"] = running[system.server].nats[0].address
             if key in GRPCIO:
                 program = [sys.executable, str(HERE / "grpcio_load.py")]
             else:

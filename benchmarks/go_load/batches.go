@@ -9,18 +9,18 @@ import (
 	"fmt"
 	"log"
 
+	"github.com/nats-io/nats.go"
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/protobuf/encoding/protojson"
 
 	"go_load/stubs"
 )
 
 var (
 	batchBytes = flag.Int("batch-bytes", 512<<10, "bytes of the values in a request of the stubs")
-	settings   = flag.String("settings", "{}", "further fields of the stubs' CreateStreamRequest, as JSON")
+	subscriber = flag.String("subscriber", "", "NATS server at which to subscribe to the subjects of the stubs' streams")
 	fetchBytes = flag.Int("fetch-bytes", 1<<20, "bytes that franz-go fetches with a request")
 	linger     = flag.Bool("linger", false, "whether franz-go waits for more messages, as it does by default")
 )
@@ -34,11 +34,22 @@ func dialStubs(address string) stubs.APIClient {
 		grpc.WithStaticStreamWindowSize(4<<20), grpc.WithStaticConnWindowSize(4<<20))))
 }
 
+// subscribeOnNATS receives and discards the copies of a stream's messages. If NATS disconnects the subscriber, the
+// program fails, because the servers would then stop sending copies.
+func subscribeOnNATS(subject string) {
+	disconnected := nats.DisconnectErrHandler(func(_ *nats.Conn, err error) { log.Fatal("NATS has disconnected the subscriber: ", err) })
+	connection := must(nats.Connect(*subscriber, disconnected))
+	for _, pattern := range []string{subject, subject + ".*"} {
+		check(must(connection.Subscribe(pattern, func(*nats.Msg) {})).SetPendingLimits(-1, -1))
+	}
+	check(connection.Flush())
+}
+
 func (c *stubsClient) create(stream string) {
-	request := &stubs.CreateStreamRequest{}
-	check(protojson.Unmarshal([]byte(*settings), request))
-	request.Name, request.Subject, request.ReplicationFactor = stream, stream, int32(*replicas)
-	request.Partitions = int32(*partitions)
+	if *subscriber != "" {
+		subscribeOnNATS(stream)
+	}
+	request := &stubs.CreateStreamRequest{Name: stream, Subject: stream, ReplicationFactor: int32(*replicas), Partitions: int32(*partitions)}
 	must(c.CreateStream(background, request))
 	metadata := must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}}))
 	for _, broker := range metadata.Brokers {

@@ -46,11 +46,11 @@ def test_ratio_is_to_the_better_kafka(part):
 @pytest.mark.timeout(900)
 def test_go_and_python_stubs_publish_and_replay(part, monkeypatch, capsys):
     program("go")
-    systems = "--systems=batches,no-copies,grpcio,grpcio-batches"
+    systems = "--systems=batches,subscribed,grpcio,grpcio-batches"
     workloads = ["--only=1 server, 12", "--only=publish 256", "--only=replay", "--only=Python"]
     run(part, monkeypatch, "throughput", systems, *workloads, "--share=0.01", "--turns=1")
     assert [row[1] for row in rows(capsys.readouterr().out, "throughput")] == [
-        *["Liftbridge", "Liftbridge, no copies"] * 2,
+        *["Liftbridge", "Liftbridge, NATS subscriber"] * 2,
         "Liftbridge",
         *["grpcio, batches", "grpcio, single messages"] * 2,
     ]
