@@ -27,7 +27,6 @@ Tests: tests/system/server/test_server_subscribe.py.
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field, replace
@@ -191,6 +190,8 @@ async def forward(
     live = subscription.position.live = subscription.position.live or SubscriptionReader(
         partition, delivery.tasks, delivery.outlet, delivery.framing, scan, replica=subscription.replica
     )
+    # A timeout costs several percent of a replay, so only the reads that need one have it.
+    read = read_messages if subscription.followed_epoch is None else _read_on_follower
     while True:
         subscription.position.task_offset = offset
         if scan is not None and scan.deadline <= trio.current_time():
@@ -209,8 +210,9 @@ async def forward(
                 yield _gap(offset, scan)
             continue
         skip = _next_skip(partition, subscription, offset)
-        ends = (skip, None if subscription.stop is None else subscription.stop + 1)
-        end = min((end for end in ends if end is not None), default=None)
+        end = skip
+        if subscription.stop is not None and (skip is None or skip > subscription.stop):
+            end = subscription.stop + 1
         limit = partition.replica_log.high_watermark + 1
         if offset >= limit:
             if partition.is_final and offset > partition.replica_log.written_offset:
@@ -225,12 +227,7 @@ async def forward(
             continue
         first = offset
         limit = limit if end is None else min(limit, end)
-        with trio.move_on_after(
-            math.inf if subscription.followed_epoch is None else FOLLOWER_TIMEOUT
-        ) as wait:
-            messages, offset = await read_messages(partition, first, limit, scan, delivery)
-        if wait.cancel_called:
-            raise rpc_error(Reason.UNAVAILABLE, f"{partition} is slow or damaged on this follower")
+        messages, offset = await read(partition, first, limit, scan, delivery)
         offset = offset if skip is None else min(offset, skip)
         check_deletions(partition, subscription.reader, first)
         _check_follower(partition, subscription, first)
@@ -247,6 +244,17 @@ async def forward(
             partition.replica_log.sent.add(offset - first, len(messages.data), time.monotonic())
         if messages.data:
             yield messages
+
+
+async def _read_on_follower(
+    partition: PartitionReplica, offset: int, limit: int, scan: FilteredScan | None, delivery: Delivery
+) -> tuple[EncodedGrpcMessages, int]:
+    """Call `read_messages` for a member, which can turn to the leader if that takes too long."""
+    with trio.move_on_after(FOLLOWER_TIMEOUT) as wait:
+        response = await read_messages(partition, offset, limit, scan, delivery)
+    if wait.cancel_called:
+        raise rpc_error(Reason.UNAVAILABLE, f"{partition} is slow or damaged on this follower")
+    return response
 
 
 def _next_skip(partition: PartitionReplica, subscription: SubscriptionRange, offset: int) -> int | None:
