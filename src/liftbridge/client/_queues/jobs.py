@@ -87,11 +87,11 @@ class Job(JobPropertiesMixin):
 
     __slots__ = ("_fetcher",)
 
-    def __init__(self, fetcher: WorkerJobFetcher, delivery: JobDelivery) -> None:
-        self._fetcher = fetcher
+    def __init__(self, intake: WorkerJobFetcher, delivery: JobDelivery) -> None:
+        self._fetcher = intake
         self._delivery = delivery
-        if fetcher.spans is not None:  # the span becomes current in the task or thread that creates the job
-            fetcher.spans.begin(delivery, self)
+        if intake.spans is not None:  # the span becomes current in the task or thread that creates the job
+            intake.spans.begin(delivery, self)
 
     async def done(self) -> None:
         """Acknowledge the job. Once this returns, no worker of the group receives it again."""

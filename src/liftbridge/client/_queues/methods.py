@@ -40,8 +40,8 @@ class Queue:
     A job starts when the iteration returns it, and belongs to this worker until it has a result.
     """
 
-    def __init__(self, fetcher: WorkerJobFetcher) -> None:
-        self._fetcher = fetcher
+    def __init__(self, intake: WorkerJobFetcher) -> None:
+        self._fetcher = intake
 
     def __aiter__(self) -> Queue:
         return self

@@ -33,10 +33,10 @@ class Job(jobs.JobPropertiesMixin):
 
     __slots__ = ("_loop", "_original")
 
-    def __init__(self, loop: BackgroundEventLoop, fetcher: WorkerJobFetcher, delivery: JobDelivery) -> None:
+    def __init__(self, loop: BackgroundEventLoop, intake: WorkerJobFetcher, delivery: JobDelivery) -> None:
         self._loop = loop
         self._delivery = delivery
-        self._original = jobs.Job(fetcher, delivery)
+        self._original = jobs.Job(intake, delivery)
 
     def done(self) -> None:
         """Acknowledge the job. Once this returns, no worker of the group receives it again."""
