@@ -65,7 +65,9 @@ async def test_bystanders(cluster, fault, role):
     for name in cluster.names:
         cluster.disks[name].slow_down(HEALTHY_SYNC)
     measured = world.now() + 1
-    await trio.sleep(world.choices.uniform(5, 7))
+    # An ack takes over twice as long if its batch waits for that of another producer (gathering.pxi). The
+    # healthy period must be long enough to include such acks.
+    await trio.sleep(world.choices.uniform(17, 19))
     began = world.now()
     healthy = {
         name: max(bystanders.latencies(name, name, measured, began)) for name in ("everywhere", "elsewhere")

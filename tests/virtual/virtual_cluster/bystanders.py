@@ -205,7 +205,7 @@ class Bystanders:
 
     async def _use_new_streams(self, healthy: list[str], victim: str) -> None:
         """Create streams through a healthy server, and at once publish to them through the victim."""
-        for number in range(6):
+        for number in range(9):
             await trio.sleep(world.choices.uniform(2, 6))
             with suppress(LiftbridgeError, ConnectionError), trio.move_on_after(10):
                 async with self.cluster.client(*healthy) as client:
