@@ -46,6 +46,7 @@ class System:
     flags: Mapping[str, object]
     share: float = 1.0
     color: str | None = None  # of its bars; None if it is not plotted
+    has_nats_subscriber: bool = False
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,9 @@ class Workload:
 BATCHES, SINGLE = {"system": "batches"}, {"system": "liftbridge"}
 SYSTEMS = {
     "batches": System("Liftbridge", "liftbridge", BATCHES, color="#1565c0"),
-    "subscribed": System("Liftbridge, NATS subscriber", "liftbridge", BATCHES, color="#64b5f6"),
+    "subscribed": System(
+        "Liftbridge, NATS subscriber", "liftbridge", BATCHES, color="#64b5f6", has_nats_subscriber=True
+    ),
     "kafka": System("Kafka, no linger", "kafka", {"system": "kafka"}, color="#616161"),
     "kafka-linger": System(
         "Kafka, default linger", "kafka", {"system": "kafka", "linger": True}, color="#616161"
@@ -149,7 +152,7 @@ def _measure(
                 **system.flags,
                 "prefix": f"{key}-{load.mode}-{size}-{workload.partitions}-{workload.groups}-",
             }
-            if key == "subscribed":
+            if system.has_nats_subscriber:
                 flags["subscriber"] = running[system.server].nats[0].address
             if key in GRPCIO:
                 program = [sys.executable, str(HERE / "grpcio_load.py")]
