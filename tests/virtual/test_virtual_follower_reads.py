@@ -224,16 +224,34 @@ async def test_member_turns_to_the_leader_and_returns(cluster, fault):
         await member.expect(range((await send(LEADER, b"last")).offset + 1))
 
 
+async def damage_on_follower(cluster):
+    """Publish offsets 5 to 9, and damage the first of them in the follower's file."""
+    await send(LEADER, b"damaged value")
+    await publish(4)
+    await servers.stop(cluster, FOLLOWER)
+    (path,) = servers.files_with(cluster, FOLLOWER, b"damaged value")
+    await servers.start(cluster, FOLLOWER)
+    await wait_healthy(cluster)
+    servers.flip_bit(path, path.read_bytes().index(b"damaged value"))
+
+
+@scenario
+async def test_member_turns_to_the_leader_while_its_follower_cannot_finish_a_repair(cluster):
+    async with replicated_stream(cluster):
+        await damage_on_follower(cluster)
+        member = Member(cluster, waits=True)
+        await poll(lambda: member.partitions)
+        cluster.disks[FOLLOWER].hang(only=LOGS)
+        member.may_start.set()
+        await member.expect(range(10))
+        assert member.records[5].value == b"damaged value"
+        cluster.disks[FOLLOWER].repair()
+
+
 @scenario
 async def test_member_gets_what_is_damaged_on_its_follower(cluster):
     async with replicated_stream(cluster):
-        await send(LEADER, b"damaged value")
-        await publish(4)
-        await servers.stop(cluster, FOLLOWER)
-        (path,) = servers.files_with(cluster, FOLLOWER, b"damaged value")
-        await servers.start(cluster, FOLLOWER)
-        await wait_healthy(cluster)
-        servers.flip_bit(path, path.read_bytes().index(b"damaged value"))
+        await damage_on_follower(cluster)
         member = Member(cluster)
         await member.expect(range(10))
         assert member.records[5].value == b"damaged value"
