@@ -31,11 +31,12 @@ RELEASES = {
     "0.5.0": "1c35a43",
     "0.6.0": "47171e5",
     "0.7.0": "ad68ae3",
+    "0.8.0": "3fc7111",
 }
 COMMIT = RELEASES["0.1.0"]
 # The releases with a lower feature level, from which an upgrade has to be finished, and the last of them.
-LOWER_LEVEL = [version for version in RELEASES if version < "0.8.0"]
-LATEST = RELEASES["0.7.0"]
+LOWER_LEVEL = [version for version in RELEASES if version < "0.9.0"]
+LATEST = RELEASES["0.8.0"]
 # Read at import, because `prebuild.py` has threads and `sysconfig` returns None while another one loads it.
 _ABI = sysconfig.get_config_var("SOABI")
 

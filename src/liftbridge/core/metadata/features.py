@@ -64,7 +64,7 @@ from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 
 # The feature level of this version.
-FEATURE_LEVEL = 9
+FEATURE_LEVEL = 10
 # Releases below this level have no `FinishUpgradeOperation`. They use a feature as soon as all brokers
 # support it.
 EXPLICIT_UPGRADE_LEVEL = 5
@@ -117,7 +117,17 @@ FORWARDED_INBOXES_LEVEL = 9
 PUBLISHERS_LEVEL = 9
 
 # The first release that supported each feature level.
-_RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0", 9: "0.8.0"}
+_RELEASES = {
+    1: "0.1.0",
+    3: "0.2.0",
+    4: "0.3.0",
+    5: "0.4.0",
+    6: "0.5.0",
+    7: "0.6.0",
+    8: "0.7.0",
+    9: "0.8.0",
+    10: "0.9.0",
+}
 
 # What each feature level enables. `_GUARANTEES` require the level to be in effect, whereas `_FEATURES` only
 # require it to be usable (`ClusterState.usable_level`).
