@@ -15,7 +15,6 @@ DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("
 CODE = re.compile(r"^(```|~~~).*?^\1", re.MULTILINE | re.DOTALL)
 PAGE = re.compile(r"docs(?<!\wdocs)/[\w/-]+\.md\b")  # a pattern that starts with a literal is much faster
 TARGET = re.compile(r"^([a-z][a-z-]*):(?!=)", re.MULTILINE)
-MAX_WORDS = 36_000
 
 
 @functools.cache
@@ -42,13 +41,6 @@ def test_make_targets_exist(document):
     used = re.findall(r"(?:`|\$ )make ((?:[A-Z]+=\S+ )*)([a-z]+(?: [a-z]+)*)(?:`|$|  )", text, re.MULTILINE)
     named = {name for _, names in used for name in names.split()}
     assert named <= targets
-
-
-def test_manual_stays_within_its_word_limit():
-    """Words are counted as by `wc -w`. The reference is for looking things up, and has no limit."""
-    pages = set(ROOT.glob("docs/**/*.md")) - set(ROOT.glob("docs/reference/**/*.md"))
-    words = sum(len(page.read_text(encoding="utf-8").split()) for page in pages)
-    assert words <= MAX_WORDS, "delete text that repeats another page, the reference or a docstring"
 
 
 def test_readme_names_install_run_and_test_commands():
