@@ -39,7 +39,7 @@ class Header(_message.Message):
     def __init__(self, created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Stream(_message.Message):
-    __slots__ = ("name", "definition", "readonly", "created", "in_effect", "has_all_state", "state_time")
+    __slots__ = ("name", "definition", "readonly", "created", "in_effect", "has_all_state", "state_time", "inventory")
     NAME_FIELD_NUMBER: _ClassVar[int]
     DEFINITION_FIELD_NUMBER: _ClassVar[int]
     READONLY_FIELD_NUMBER: _ClassVar[int]
@@ -47,6 +47,7 @@ class Stream(_message.Message):
     IN_EFFECT_FIELD_NUMBER: _ClassVar[int]
     HAS_ALL_STATE_FIELD_NUMBER: _ClassVar[int]
     STATE_TIME_FIELD_NUMBER: _ClassVar[int]
+    INVENTORY_FIELD_NUMBER: _ClassVar[int]
     name: str
     definition: bytes
     readonly: _containers.RepeatedScalarFieldContainer[int]
@@ -54,7 +55,8 @@ class Stream(_message.Message):
     in_effect: bytes
     has_all_state: bool
     state_time: int
-    def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., created: _Optional[int] = ..., in_effect: _Optional[bytes] = ..., has_all_state: bool = ..., state_time: _Optional[int] = ...) -> None: ...
+    inventory: bytes
+    def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., created: _Optional[int] = ..., in_effect: _Optional[bytes] = ..., has_all_state: bool = ..., state_time: _Optional[int] = ..., inventory: _Optional[bytes] = ...) -> None: ...
 
 class State(_message.Message):
     __slots__ = ("partition", "name", "cursor", "queue", "erasures", "ordered_queue")
@@ -136,30 +138,34 @@ class Cursors(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., cursors: _Optional[_Iterable[_Union[Cursor, _Mapping]]] = ...) -> None: ...
 
 class Messages(_message.Message):
-    __slots__ = ("stream", "partition", "messages")
+    __slots__ = ("stream", "partition", "messages", "removed")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     messages: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    removed: _containers.RepeatedCompositeFieldContainer[OffsetRange]
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[_Iterable[bytes]] = ..., removed: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class PartitionEnd(_message.Message):
-    __slots__ = ("stream", "partition", "messages", "next_offset", "checksum", "cut")
+    __slots__ = ("stream", "partition", "messages", "next_offset", "checksum", "removed", "cut")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
     CUT_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     messages: int
     next_offset: int
     checksum: int
+    removed: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     cut: bool
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[int] = ..., next_offset: _Optional[int] = ..., checksum: _Optional[int] = ..., cut: bool = ...) -> None: ...
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[int] = ..., next_offset: _Optional[int] = ..., checksum: _Optional[int] = ..., removed: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., cut: bool = ...) -> None: ...
 
 class End(_message.Message):
     __slots__ = ("messages", "gaps")

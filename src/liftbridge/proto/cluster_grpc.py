@@ -33,6 +33,9 @@ class ClusterServicer(purerpc.Servicer):
     async def DescribeStreams(self, input_message):
         raise NotImplementedError()
 
+    async def FetchInventory(self, input_message):
+        raise NotImplementedError()
+
     async def DescribeGroups(self, input_message):
         raise NotImplementedError()
 
@@ -177,6 +180,15 @@ class ClusterServicer(purerpc.Servicer):
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.DescribeStreamsRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.DescribeStreamsResponse,
+            )
+        )
+        service_obj.add_method(
+            "FetchInventory",
+            self.FetchInventory,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.FetchInventoryRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.FetchInventoryResponse,
             )
         )
         service_obj.add_method(
@@ -419,6 +431,14 @@ class ClusterStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.DescribeStreamsRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.DescribeStreamsResponse,
+            )
+        )
+        self.FetchInventory = self._client.get_method_stub(
+            "FetchInventory",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.FetchInventoryRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.FetchInventoryResponse,
             )
         )
         self.DescribeGroups = self._client.get_method_stub(

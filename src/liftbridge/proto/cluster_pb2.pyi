@@ -409,6 +409,66 @@ class StreamDescription(_message.Message):
     messages_exact: _containers.RepeatedScalarFieldContainer[bool]
     def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., first: _Optional[_Iterable[int]] = ..., next: _Optional[_Iterable[int]] = ..., high_watermark: _Optional[_Iterable[int]] = ..., received: _Optional[_Iterable[int]] = ..., stream_id: _Optional[str] = ..., bytes: _Optional[_Iterable[int]] = ..., oldest_time: _Optional[_Iterable[int]] = ..., newest_time: _Optional[_Iterable[int]] = ..., messages_in: _Optional[_Iterable[float]] = ..., bytes_in: _Optional[_Iterable[float]] = ..., messages_out: _Optional[_Iterable[float]] = ..., bytes_out: _Optional[_Iterable[float]] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., mirror_lag: _Optional[_Iterable[int]] = ..., mirror_time: _Optional[_Iterable[int]] = ..., mirror_state_time: _Optional[_Iterable[int]] = ..., erasures: _Optional[_Iterable[int]] = ..., messages: _Optional[_Iterable[int]] = ..., messages_exact: _Optional[_Iterable[bool]] = ...) -> None: ...
 
+class FetchInventoryRequest(_message.Message):
+    __slots__ = ("stream", "partitions")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partitions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class FetchInventoryResponse(_message.Message):
+    __slots__ = ("partitions",)
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    partitions: _containers.RepeatedCompositeFieldContainer[PartitionInventory]
+    def __init__(self, partitions: _Optional[_Iterable[_Union[PartitionInventory, _Mapping]]] = ...) -> None: ...
+
+class PartitionInventory(_message.Message):
+    __slots__ = ("partition", "committed", "next", "is_mirror", "missing", "marks", "replaced")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    IS_MIRROR_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    MARKS_FIELD_NUMBER: _ClassVar[int]
+    REPLACED_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    committed: int
+    next: int
+    is_mirror: bool
+    missing: _containers.RepeatedCompositeFieldContainer[MissingOffsets]
+    marks: _containers.RepeatedCompositeFieldContainer[TimeMark]
+    replaced: _containers.RepeatedCompositeFieldContainer[ReplacedMessages]
+    def __init__(self, partition: _Optional[int] = ..., committed: _Optional[int] = ..., next: _Optional[int] = ..., is_mirror: bool = ..., missing: _Optional[_Iterable[_Union[MissingOffsets, _Mapping]]] = ..., marks: _Optional[_Iterable[_Union[TimeMark, _Mapping]]] = ..., replaced: _Optional[_Iterable[_Union[ReplacedMessages, _Mapping]]] = ...) -> None: ...
+
+class MissingOffsets(_message.Message):
+    __slots__ = ("cause", "first", "next")
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    cause: str
+    first: int
+    next: int
+    def __init__(self, cause: _Optional[str] = ..., first: _Optional[int] = ..., next: _Optional[int] = ...) -> None: ...
+
+class TimeMark(_message.Message):
+    __slots__ = ("offset", "time")
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    offset: int
+    time: int
+    def __init__(self, offset: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
+
+class ReplacedMessages(_message.Message):
+    __slots__ = ("cause", "after", "before")
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    BEFORE_FIELD_NUMBER: _ClassVar[int]
+    cause: str
+    after: int
+    before: int
+    def __init__(self, cause: _Optional[str] = ..., after: _Optional[int] = ..., before: _Optional[int] = ...) -> None: ...
+
 class StreamSettings(_message.Message):
     __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age", "cleaner_interval", "segment_max_bytes", "segment_max_age", "compact_enabled", "compact_tombstones", "compact_max_goroutines", "auto_pause_time", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "compression", "sync_policy", "encryption", "dedup_window", "nats_acks", "nats_plain", "nats_zero_suffix", "nats_copies", "keyed", "key_from_subject", "own")
     RETENTION_MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
