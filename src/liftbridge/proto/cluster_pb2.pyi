@@ -470,7 +470,7 @@ class ReplacedMessages(_message.Message):
     def __init__(self, cause: _Optional[str] = ..., after: _Optional[int] = ..., before: _Optional[int] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
-    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age", "cleaner_interval", "segment_max_bytes", "segment_max_age", "compact_enabled", "compact_tombstones", "compact_max_goroutines", "auto_pause_time", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "compression", "sync_policy", "encryption", "dedup_window", "nats_acks", "nats_plain", "nats_zero_suffix", "nats_copies", "keyed", "key_from_subject", "own")
+    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age", "cleaner_interval", "segment_max_bytes", "segment_max_age", "compact_enabled", "compact_tombstones", "compact_max_goroutines", "auto_pause_time", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "compression", "sync_policy", "encryption", "dedup_window", "nats_acks", "nats_plain", "nats_zero_suffix", "nats_copies", "keyed", "key_from_subject", "durability", "own")
     RETENTION_MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_AGE_FIELD_NUMBER: _ClassVar[int]
@@ -494,6 +494,7 @@ class StreamSettings(_message.Message):
     NATS_COPIES_FIELD_NUMBER: _ClassVar[int]
     KEYED_FIELD_NUMBER: _ClassVar[int]
     KEY_FROM_SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    DURABILITY_FIELD_NUMBER: _ClassVar[int]
     OWN_FIELD_NUMBER: _ClassVar[int]
     retention_max_bytes: int
     retention_max_messages: int
@@ -518,8 +519,9 @@ class StreamSettings(_message.Message):
     nats_copies: bool
     keyed: bool
     key_from_subject: int
+    durability: str
     own: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age: _Optional[int] = ..., cleaner_interval: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age: _Optional[int] = ..., compact_enabled: bool = ..., compact_tombstones: bool = ..., compact_max_goroutines: _Optional[int] = ..., auto_pause_time: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., encryption: bool = ..., dedup_window: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_zero_suffix: bool = ..., nats_copies: bool = ..., keyed: bool = ..., key_from_subject: _Optional[int] = ..., own: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age: _Optional[int] = ..., cleaner_interval: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age: _Optional[int] = ..., compact_enabled: bool = ..., compact_tombstones: bool = ..., compact_max_goroutines: _Optional[int] = ..., auto_pause_time: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., encryption: bool = ..., dedup_window: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_zero_suffix: bool = ..., nats_copies: bool = ..., keyed: bool = ..., key_from_subject: _Optional[int] = ..., durability: _Optional[str] = ..., own: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class EditStreamRequest(_message.Message):
     __slots__ = ("stream", "settings", "reset", "add_subjects", "remove_subjects")
@@ -716,7 +718,7 @@ class DescribeStreamsResponse(_message.Message):
     def __init__(self, streams: _Optional[_Iterable[_Union[StreamDescription, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ..., followed: _Optional[_Iterable[_Union[StreamDescription, _Mapping]]] = ...) -> None: ...
 
 class BrokerHealth(_message.Message):
-    __slots__ = ("problems", "failing", "partitions", "stored_bytes", "checked_bytes", "version", "notices", "stuck_groups", "disk", "quotas")
+    __slots__ = ("problems", "failing", "partitions", "stored_bytes", "checked_bytes", "version", "notices", "stuck_groups", "disk", "quotas", "durability")
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     FAILING_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -727,6 +729,7 @@ class BrokerHealth(_message.Message):
     STUCK_GROUPS_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
+    DURABILITY_FIELD_NUMBER: _ClassVar[int]
     problems: _containers.RepeatedCompositeFieldContainer[Problem]
     failing: int
     partitions: _containers.RepeatedCompositeFieldContainer[PartitionProblem]
@@ -737,7 +740,8 @@ class BrokerHealth(_message.Message):
     stuck_groups: _containers.RepeatedCompositeFieldContainer[StuckGroup]
     disk: DiskSpace
     quotas: _containers.RepeatedCompositeFieldContainer[ReachedQuota]
-    def __init__(self, problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., failing: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., stuck_groups: _Optional[_Iterable[_Union[StuckGroup, _Mapping]]] = ..., disk: _Optional[_Union[DiskSpace, _Mapping]] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
+    durability: str
+    def __init__(self, problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., failing: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionProblem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., stuck_groups: _Optional[_Iterable[_Union[StuckGroup, _Mapping]]] = ..., disk: _Optional[_Union[DiskSpace, _Mapping]] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ..., durability: _Optional[str] = ...) -> None: ...
 
 class DescribeGroupsRequest(_message.Message):
     __slots__ = ("groups",)

@@ -107,7 +107,7 @@ class Operation(_message.Message):
     def __init__(self, version: _Optional[int] = ..., kind: _Optional[_Union[OperationKind, str]] = ..., body: _Optional[bytes] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
-    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age_ms", "cleaner_interval_ms", "segment_max_bytes", "segment_max_age_ms", "compact_max_goroutines", "compact_enabled", "auto_pause_time_ms", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "encryption", "compression", "sync_policy", "compact_tombstones", "dedup_window_ms", "nats_acks", "nats_plain", "nats_zero_suffix", "nats_copies", "keyed", "key_from_subject")
+    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age_ms", "cleaner_interval_ms", "segment_max_bytes", "segment_max_age_ms", "compact_max_goroutines", "compact_enabled", "auto_pause_time_ms", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "encryption", "compression", "sync_policy", "compact_tombstones", "dedup_window_ms", "nats_acks", "nats_plain", "nats_zero_suffix", "nats_copies", "keyed", "key_from_subject", "durability")
     RETENTION_MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_AGE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -131,6 +131,7 @@ class StreamSettings(_message.Message):
     NATS_COPIES_FIELD_NUMBER: _ClassVar[int]
     KEYED_FIELD_NUMBER: _ClassVar[int]
     KEY_FROM_SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    DURABILITY_FIELD_NUMBER: _ClassVar[int]
     retention_max_bytes: int
     retention_max_messages: int
     retention_max_age_ms: int
@@ -154,7 +155,8 @@ class StreamSettings(_message.Message):
     nats_copies: bool
     keyed: bool
     key_from_subject: int
-    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age_ms: _Optional[int] = ..., cleaner_interval_ms: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age_ms: _Optional[int] = ..., compact_max_goroutines: _Optional[int] = ..., compact_enabled: bool = ..., auto_pause_time_ms: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., encryption: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., compact_tombstones: bool = ..., dedup_window_ms: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_zero_suffix: bool = ..., nats_copies: bool = ..., keyed: bool = ..., key_from_subject: _Optional[int] = ...) -> None: ...
+    durability: str
+    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age_ms: _Optional[int] = ..., cleaner_interval_ms: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age_ms: _Optional[int] = ..., compact_max_goroutines: _Optional[int] = ..., compact_enabled: bool = ..., auto_pause_time_ms: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., encryption: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., compact_tombstones: bool = ..., dedup_window_ms: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_zero_suffix: bool = ..., nats_copies: bool = ..., keyed: bool = ..., key_from_subject: _Optional[int] = ..., durability: _Optional[str] = ...) -> None: ...
 
 class Placement(_message.Message):
     __slots__ = ("replicas", "leader")
