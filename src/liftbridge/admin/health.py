@@ -48,7 +48,14 @@ _MIRROR_PROBLEMS = {
 }
 # `--wait` ignores these problems, because waiting does not resolve them. They report past events, or are
 # caused by high load, a wrong clock, or a bug, whose fix takes a rolling restart.
-_UNAWAITABLE_CAUSES = ("nats_gap", "write_ahead_lost", "ids_forgotten", "clock_skew", "task_failed")
+_UNAWAITABLE_CAUSES = (
+    "nats_gap",
+    "write_ahead_lost",
+    "messages_truncated",
+    "ids_forgotten",
+    "clock_skew",
+    "task_failed",
+)
 
 
 @dataclass(frozen=True)
@@ -183,7 +190,7 @@ def states_of(partition: PartitionStatus) -> Iterator[str]:
     """Yield a short phrase for each problem of a partition, the most severe first."""
     if not partition.leader:
         waits = f" until {' or '.join(partition.eligible)} is back" if partition.eligible else ""
-        yield f"no leader{waits}"
+        yield "no leader until its logs are compared" if _election_waits(partition) else f"no leader{waits}"
     elif len(partition.isr) < partition.min_isr:
         yield f"commits nothing, needs {partition.min_isr} in sync"
     elif _out_of_sync(partition):
@@ -209,6 +216,11 @@ def _out_of_sync(partition: PartitionStatus) -> set[str]:
     return set(partition.replicas).difference(partition.isr, partition.adding)
 
 
+def _election_waits(partition: PartitionStatus) -> list[Problem]:
+    """Return why a partition has no leader although an eligible replica is running, if that is the case."""
+    return [problem for problem in partition.problems if problem.cause == "election_waits"]
+
+
 def _is_working(problem: Problem) -> bool:
     return problem.stores and problem.reads
 
@@ -221,7 +233,10 @@ def _without_leader(status: ClusterStatus) -> HealthFinding:
     partitions = [each for each in status.troubled if not each.leader]
     waited = sorted({server for each in partitions for server in (*each.isr, *each.eligible)})
     detail = "They cannot store messages or be read."
-    if waited:
+    if waits := [problem for each in partitions for problem in _election_waits(each)]:
+        detail += f" {_sentence(waits[0].reason)}"
+        waited = []  # some of the eligible replicas are running
+    elif waited:
         detail += f" All their messages are on {listed(waited[:5])}."
     stream = partitions[0].stream if partitions else "STREAM"
     return HealthFinding(
