@@ -57,6 +57,15 @@ async def form_filled(cluster, size=3):
     await send_all("s1", VALUES)
 
 
+async def start_as_doubtful_leader(cluster, name):
+    """Start a server whose log has a damaged end, and end its wait for the other replicas."""
+    await start(cluster, name)
+    await trio.sleep(10)
+    assert not (await described(name)).leader
+    await rpc(name, "ElectLeaders", stream=STREAM, unclean=True)
+    assert await leader(cluster) == name
+
+
 def cut_log(cluster, name, *, unnoticed):
     """Cut the only log of a server to half. Without the index file it looks as if it was never longer."""
     (log,) = segments(cluster, name)
@@ -500,8 +509,11 @@ async def test_epochs_that_damage_hides_are_repaired_from_an_outdated_follower(c
     await send(await leader(cluster), b"later")
     await stop(cluster, "s1")
     lose_last_epochs(cluster, damage)
-    await start(cluster, "s1")
-    await leader(cluster)
+    if damage == "middle":
+        await start(cluster, "s1")
+        await leader(cluster)
+    else:
+        await start_as_doubtful_leader(cluster, "s1")
     await start(cluster, "s2")
     await trio.sleep(20)
     assert await values("s1", len(LARGE)) == LARGE
@@ -514,8 +526,7 @@ async def test_lost_end_is_repaired_from_a_follower_that_is_out_of_sync(cluster,
     await form_with_epochs_on_the_last_in_sync_replica(cluster)
     await stop(cluster, "s1")
     lose_last_epochs(cluster, damage)
-    await start(cluster, "s1")
-    await leader(cluster)
+    await start_as_doubtful_leader(cluster, "s1")
     await start(cluster, "s2")
     await wait_log("s1", "are repaired from s2")
     assert await own_values("s1", len(LARGE)) == LARGE
@@ -582,8 +593,7 @@ async def test_hole_is_not_filled_with_messages_that_were_never_committed(cluste
     (own,) = segments(cluster, "s1")
     os.truncate(own, own.read_bytes().index(LARGE[-1]))
 
-    await start(cluster, "s1")
-    await leader(cluster)
+    await start_as_doubtful_leader(cluster, "s1")
     await start(cluster, "s2")
     await trio.sleep(20)
     assert not files_with(cluster, "s1", b"uncommitted")

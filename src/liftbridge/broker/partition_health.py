@@ -20,10 +20,9 @@ import errno
 import os
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from liftbridge.core.metadata.comparison import AwaitedReplicas
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log import LogDamagedError, LogIdentityMismatchError, LogMissingError, MissingKeyError
 
@@ -160,6 +159,8 @@ def leaderless_problem(stream: StreamRecord, metadata: PartitionRecord) -> Parti
             f"start {' or '.join(awaited)}, or if it is gone for good, run `liftbridge cluster remove "
             f"{awaited[0]}`"
         )
+        if len(metadata.replicas) > 1:
+            advice += "; if it is running, `liftbridge cluster status` says what the election waits for"
     else:
         reason = (
             "nobody leads the partition: the servers that had all of its messages have lost them; replicas "
@@ -170,25 +171,6 @@ def leaderless_problem(stream: StreamRecord, metadata: PartitionRecord) -> Parti
             f"still lost with `liftbridge cluster elect {stream.name} --unclean`, and restore a backup"
         )
     return PartitionHealthProblem(PartitionProblemCause.NO_LEADER, reason, advice, reads=False)
-
-
-def doubtful_log_problem(
-    leaderless: PartitionHealthProblem,
-    stream: StreamRecord,
-    metadata: PartitionRecord,
-    broker: str,
-    awaits: AwaitedReplicas,
-) -> PartitionHealthProblem:
-    """Return the problem of a leaderless partition as seen by an eligible replica that `awaits` others."""
-    if not (others := [each for each in awaits.of(metadata) if each != broker]):
-        return leaderless
-    return replace(
-        leaderless,
-        cause=PartitionProblemCause.LOG_DAMAGED,
-        reason=f"nobody leads the partition: {broker} may have lost messages, and waits for the others",
-        advice=f"start {' and '.join(others)}, or if that is impossible, accept the risk with "
-        f"`liftbridge cluster elect {stream.name} --unclean`",
-    )
 
 
 def metadata_problem(stream: StreamRecord, metadata: PartitionRecord) -> PartitionHealthProblem | None:

@@ -91,13 +91,15 @@ class Controlled:
         return self.control.record_heartbeat(name, self.epoch(name), self.now, leaving=leaving)
 
     def state_positions(
-        self, *names: str, lost: str = "", damaged: str = "", **ends: tuple[int, int]
+        self, *names: str, lost: str = "", damaged: str = "", doubtful: str = "", **ends: tuple[int, int]
     ) -> None:
         """Those brokers, or all, answer what they are asked; `ends`: last epoch and next offset."""
         for name, questions in self.control.missing_log_ends().items():
             if not names or name in names:
                 epoch, end = ends.get(name, (1, 0))
-                position = LogEndPosition(epoch, end, end, name in lost, damaged=int(name in damaged))
+                position = LogEndPosition(
+                    epoch, end, end, name in lost, int(name in damaged), name in doubtful
+                )
                 self.control.record_log_ends(name, self.epoch(name), dict.fromkeys(questions, position))
 
     def due(self) -> list[Operation]:

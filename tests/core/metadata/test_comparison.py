@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 
 import pytest
-from controller_cases import STREAM, TICK, Controlled
+from controller_cases import STREAM, TICK, WHERE, Controlled
 from metadata_cases import copy_of
 
 from liftbridge.core.metadata.broker_operations import (
@@ -14,6 +14,7 @@ from liftbridge.core.metadata.broker_operations import (
     ShutdownKind,
     UnfenceBrokerOperation,
 )
+from liftbridge.core.metadata.comparison import Wait
 from liftbridge.core.metadata.operations import PauseStreamOperation, ResumeStreamOperation
 from liftbridge.core.metadata.replica_operations import (
     ChangeLeadersOperation,
@@ -108,13 +109,38 @@ def test_absent_replica_delays_an_election_for_one_session():
     assert cluster.partition.leader == "a"
 
 
-def test_replica_without_reported_position_leads_after_a_session():
+def test_replica_does_not_lead_before_it_has_opened_its_log():
+    """Only then does it know whether the log is doubtful."""
     cluster = restarted(in_sync="a", min_isr=1)
     cluster.up = set("abc")
     cluster.run(TICK)
     cluster.state_positions("b", "c")
-    cluster.run(SESSION + TICK)
+    cluster.run(3 * SESSION)
+    assert not cluster.partition.leader
+    cluster.state_positions()
+    cluster.run(TICK)
     assert cluster.partition.leader == "a"
+
+
+@pytest.mark.parametrize("end", ["return", "force"])
+def test_doubtful_majority_waits_for_the_absent_replica(end):
+    cluster = restarted(min_isr=2)
+    cluster.up = {"a", "b"}
+    cluster.run(TICK)
+    cluster.state_positions(doubtful="ab", a=(1, 7), b=(1, 8))
+    cluster.run(10 * SESSION)
+    assert not cluster.partition.leader
+    ((*_, wait),) = cluster.control.blocked_elections(cluster.now)
+    assert wait == Wait(awaited=("c",), doubtful=tuple(sorted({*cluster.partition.elr} - {"c"})))
+    if end == "force":
+        cluster.control.force_elections([WHERE], cluster.now)
+    else:
+        cluster.up.add("c")
+        cluster.run(TICK)
+        cluster.state_positions(c=(1, 9))
+    cluster.run(TICK)
+    assert cluster.partition.leader == ("b" if end == "force" else "c")
+    assert not [*cluster.control.blocked_elections(cluster.now)]
 
 
 def test_majority_of_eligible_replicas_elects_at_once():

@@ -6,7 +6,6 @@ import pytest
 from replication_cases import log_of, partition
 
 from liftbridge.core.epochs import agreed_end, ends_of, epochs_of, with_holes
-from liftbridge.core.metadata.comparison import AwaitedReplicas, LogEndPosition, awaited_replicas
 from liftbridge.core.metadata.model import ErasedOffsetList
 from liftbridge.core.replication.verdict import (
     TABLE,
@@ -58,32 +57,20 @@ def test_election_never_relies_on_a_doubtful_log_alone(condition):
         verdict = verdict_on(condition, model, "a", last_epoch)
         others = {each for each in "bc" if model.is_candidate(each)}
         if not model.is_candidate("a") or condition is LogCondition.INTACT_END:
-            assert (verdict.duty, verdict.awaits) == (Duty.NONE, AwaitedReplicas.NONE)
+            assert (verdict.duty, verdict.is_doubtful) == (Duty.NONE, False)
         elif condition is LogCondition.UNUSABLE:
             assert verdict.duty is Duty.WITHDRAW
         else:
             has_led = (model.leader, last_epoch) == ("a", 7)
             assert verdict.duty is (Duty.STEP_DOWN if has_led and others - {*model.last_known} else Duty.NONE)
             assert verdict.claims_hole == (not others)
-            if "a" in model.elr:
-                position = LogEndPosition(1, 1, 1, False, awaits=verdict.awaits)
-                needed = {"b", "c"} if condition is LogCondition.UNRECORDED else {*model.elr} - {"a"}
-                assert set(awaited_replicas(model, {"a": position})) == needed
+            assert verdict.is_doubtful
 
 
 @pytest.mark.parametrize("condition", LogCondition)
 def test_only_replica_always_leads(condition):
     verdict = verdict_on(condition, partition(("a",))._replace(replicas=("a",)), "a", 7)
-    assert (verdict.duty, verdict.awaits) == (Duty.NONE, AwaitedReplicas.NONE)
-
-
-def test_one_eligible_log_without_doubt_ends_the_wait():
-    model = partition((), leader="", elr=("a", "b", "c"))
-    sure, doubtful = LogEndPosition(1, 1, 1, False), LogEndPosition(1, 1, 1, False, 0, AwaitedReplicas.ALL)
-    lost = LogEndPosition(0, 0, 0, lost=True)
-    assert awaited_replicas(model, {"a": doubtful, "b": sure}) == []
-    assert awaited_replicas(model, {"a": doubtful, "b": lost}) == ["c"]
-    assert awaited_replicas(model._replace(elr=("a",)), {"a": doubtful, "b": sure}) == ["c"]
+    assert (verdict.duty, verdict.is_doubtful) == (Duty.NONE, False)
 
 
 def test_condition_of_every_log():

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from liftbridge.broker.api.blocked_elections import ELECTION_WAITS
 from liftbridge.broker.api.server_health import MAX_LISTED, ClusterHealthCollector, write_problem
 from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.metadata.controller import MetadataController
@@ -190,7 +191,8 @@ def _describe_problems(
             row.problems.append(each.problem)
     for row in sorted(rows.values(), key=lambda row: row.rank)[:MAX_LISTED]:
         entry = _describe(row)
-        if (problem := metadata_problem(row.stream, row.partition)) is not None:
+        problem = metadata_problem(row.stream, row.partition)
+        if problem is not None and all(each.cause != ELECTION_WAITS for each in row.problems):
             write_problem(entry.problems.add(broker=own), problem)
         response.troubled.append(entry)
 

@@ -1,9 +1,9 @@
 """Collects the problems of all servers and partitions, so that any server can report them.
 
 Every server knows the leaders and ISRs from the metadata. But only a leader knows its offsets and why
-it cannot store messages, and only a server itself knows which peers it cannot reach, so this
-information is requested over the control links. Servers of version 0.1 do not support these requests,
-and their state stays unknown.
+it cannot store messages, only the controller knows what an election waits for, and only a server itself knows
+which peers it cannot reach, so this information is requested over the control links. Servers of version 0.1
+do not support these requests, and their state stays unknown.
 
 Invariant: a response lists at most `MAX_LISTED` partition problems, the worst first. The count of failing
 partitions is exact regardless.
@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import asdict
 
 from liftbridge import __version__
+from liftbridge.broker.api.blocked_elections import ELECTION_WAITS, blocked_elections
 from liftbridge.broker.api.stream_description import add_follower, add_partition, merge_followers
 from liftbridge.broker.api.stream_settings import settings_in_effect
 from liftbridge.broker.authz.access import AccessControlService
@@ -77,7 +78,8 @@ class ClusterHealthCollector:
         self._access = services[AccessControlService]
         self._broker = services.data.server_id
         self._state = services[ClusterService].controller.state
-        self._requests = services[ClusterService].cluster.requests
+        self._cluster = services[ClusterService].cluster
+        self._requests = self._cluster.requests
         self._confirmer = services[PartitionService].confirmer
         self._streams = services[PartitionService].streams
         self._eraser = services[PartitionService].eraser
@@ -113,7 +115,10 @@ class ClusterHealthCollector:
                 health.failing += failing
                 found.append((not failing, partition, problem))
         found.sort(key=lambda each: each[0])
-        for _rank, partition, problem in found[:MAX_LISTED]:
+        health.partitions.extend(
+            blocked_elections(self._cluster, self._broker, self._state.streams, MAX_LISTED)
+        )
+        for _rank, partition, problem in found[: MAX_LISTED - len(health.partitions)]:
             self._add_problem(health.partitions.add(), partition.stream.name, partition.metadata.id, problem)
         return health
 
@@ -134,6 +139,7 @@ class ClusterHealthCollector:
     ) -> cluster_pb2.DescribeStreamsResponse:
         response = cluster_pb2.DescribeStreamsResponse()
         names = request.streams or list(self._state.streams)
+        response.problems.extend(blocked_elections(self._cluster, self._broker, set(names), MAX_LISTED))
         doubtful = await self._unconfirmed(names)
         for name in names:
             stream = self._state.streams.get(name)
@@ -199,11 +205,18 @@ class ClusterHealthCollector:
         for each in answers.values():
             response.MergeFrom(each)
         merge_followers(response)
+        explained = {
+            (each.stream, each.partition)
+            for each in response.problems
+            if each.problem.cause == ELECTION_WAITS
+        }
         for name in request.streams or list(self._state.streams):
             stream = self._state.streams.get(name)
             async for metadata in in_slices(() if stream is None else stream.partitions):
                 if len(response.problems) >= MAX_LISTED or stream is None:
                     break
+                if (name, metadata.id) in explained:
+                    continue
                 if not metadata.leader and (problem := metadata_problem(stream, metadata)) is not None:
                     self._add_problem(response.problems.add(), name, metadata.id, problem)
                 elif reason := silent.get(metadata.leader):

@@ -51,9 +51,9 @@ from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import NoResponse, PeerRequest
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, WithdrawReplicasOperation
-from liftbridge.core.metadata.comparison import AwaitedReplicas, LogEndPosition
+from liftbridge.core.metadata.comparison import LogEndPosition, Wait
 from liftbridge.core.metadata.controller_decisions import ControllerDecisionMaker, HeartbeatResult
-from liftbridge.core.metadata.model import PartitionKey, StreamRecord
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.operations import Operation, ResumeStreamOperation
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
@@ -74,6 +74,9 @@ PROOF_POLL_INTERVAL = 0.05
 # The maximum number of partitions with a stalled leader that one heartbeat reports. Any others are reported
 # after these partitions have new leaders.
 STALLED_PER_HEARTBEAT = 1024
+# How a doubtful log is reported. A controller of an earlier release would wait only for the eligible replicas
+# if it got the value 1.
+_AWAITS_ALL = 2
 
 Positions = Callable[[Collection[PartitionKey]], Mapping[PartitionKey, LogEndPosition]]
 # Asks the current leaders to transfer their partitions. Raises MetadataError.
@@ -241,7 +244,12 @@ class BrokerSessionManager:
             return await self.answer_heartbeat(heartbeat)
         return NoResponse("a majority has not confirmed this controller", late=True)
 
-    # -- forced elections
+    # -- blocked and forced elections
+
+    def blocked_elections(self) -> list[tuple[StreamRecord, PartitionRecord, Wait]]:
+        """Return the elections that wait for log ends indefinitely. Only the controller knows of any."""
+        decisions = self._decisions
+        return [] if decisions is None else list(decisions.blocked_elections(trio.current_time()))
 
     async def force_elections(self, partitions: Collection[PartitionKey]) -> None:
         """Elect the most complete available replica as the leader of partitions without one, even if messages
@@ -434,7 +442,7 @@ def _encode_position(replica: PartitionKey, position: LogEndPosition) -> interna
         synced_offset=position.synced_offset,
         lost=position.lost,
         damaged=position.damaged,
-        awaits=position.awaits,
+        awaits=_AWAITS_ALL if position.doubtful else 0,
     )
 
 
@@ -445,5 +453,5 @@ def _decode_position(message: internal_pb2.ReplicaPosition) -> tuple[PartitionKe
         message.synced_offset,
         message.lost,
         message.damaged,
-        AwaitedReplicas(min(message.awaits, AwaitedReplicas.ALL)),
+        doubtful=message.awaits > 0,
     )

@@ -18,8 +18,8 @@ The decisions:
   commits do not wait for its replicas.
 - A leader that its followers report as stalled is replaced (`stalled.py`).
 - A partition without a leader gets one as soon as a replica with every committed message is available.
-  If it has several replicas, their logs are compared first (`comparison.py`), and the election waits a
-  limited time for replicas that are down.
+  If it has several replicas, their logs are compared first. `comparison.py` decides for how long the election
+  waits for replicas that are down, in this case and in the next.
 - If no such replica is left, the available replicas are asked for their log ends (`missing_log_ends`,
   `record_log_ends`), and the most complete one leads. This requires that all of `PartitionRecord.last_known`
   are back, that the stream allows unclean elections, or that an operator forces the election
@@ -56,12 +56,14 @@ from liftbridge.core.metadata.broker_operations import (
 )
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.comparison import (
+    Elect,
+    ElectionFacts,
     LogEndPosition,
-    awaited_replicas,
-    has_enough_reports,
-    most_complete_leader,
+    Wait,
+    choose_leader,
+    judge_election,
 )
-from liftbridge.core.metadata.elections import LeaderCandidateRanker, is_recoverable, most_complete_replica
+from liftbridge.core.metadata.elections import LeaderCandidateRanker, is_recoverable
 from liftbridge.core.metadata.features import COMPARISON_LEVEL, replicates_paused
 from liftbridge.core.metadata.groups import choose_coordinator
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
@@ -81,7 +83,6 @@ _MIN_UPTIME = 4.0  # time that a broker must be active before leaderships return
 _MAX_HEARTBEAT_AGE = 1 / 4  # a leadership returns to a broker only if its heartbeat is this recent
 _STALL_PENALTY = 200.0  # time after a stall report during which no leadership returns to the broker
 _REBALANCE_INTERVAL = 1 / 8  # delay between two batches of leadership transfers to preferred leaders
-_UNCLEAN_ELECTION_DELAY = 1.0  # time to wait for other replicas' log ends before an unclean election
 _COMPARISON_TIMEOUT = 1.0  # time to wait for other replicas' log ends before an eligible replica leads
 _DRAIN_TIMEOUT = 4.0  # time that a stopping broker waits for other replicas to be in sync
 _FORCED_ELECTION_TIMEOUT = 2.0  # time for which an operator's request for an unclean election is valid
@@ -251,6 +252,14 @@ class ControllerDecisionMaker:
                 if broker not in reported and len(keys) < MAX_LOG_END_REQUESTS:
                     keys.append(key)
         return {broker: keys for broker, keys in missing.items() if keys}
+
+    def blocked_elections(self, now: float) -> Iterator[tuple[StreamRecord, PartitionRecord, Wait]]:
+        """Yield the partitions with an available eligible replica that wait for log ends indefinitely."""
+        self._refresh_partitions(now)
+        for key, (stream, partition) in self._pending_work.leaderless.items():
+            verdict = self._judge_election(key, stream, partition, now)
+            if isinstance(verdict, Wait) and verdict.awaited:
+                yield stream, partition, verdict
 
     def force_elections(self, partitions: Iterable[PartitionKey], now: float) -> None:
         """Record an operator's request for unclean elections of partitions that have no leader.
@@ -542,13 +551,12 @@ class ControllerDecisionMaker:
         for key, (stream, partition) in self._pending_work.leaderless.items():
             if key in self._leader_proposals:
                 continue
-            eligible = [broker for broker in partition.elr if self._may_lead(broker, now)]
-            if (leader := self.stalls.successor(key)) in eligible:
+            if (leader := self.stalls.successor(key)) in partition.elr and self._may_lead(leader, now):
                 mode = ElectionMode.CLEAN
-            elif eligible:
-                leader, mode = self._choose_by_comparison(key, partition, eligible, ranker, now)
+            elif isinstance(verdict := self._judge_election(key, stream, partition, now), Elect):
+                leader, mode = choose_leader(partition, verdict, ranker)
             else:
-                leader, mode = self._choose_unclean_leader(key, stream, partition, now)
+                continue
             if leader:
                 leader_counts[leader] += 1
                 yield LeaderChange(stream.stream_id, partition.id, partition.epoch, leader, mode)
@@ -556,82 +564,41 @@ class ControllerDecisionMaker:
         if self._rebalance_leaders:
             yield from self._rebalance_changes(now)
 
-    def _choose_by_comparison(
-        self,
-        key: PartitionKey,
-        partition: PartitionRecord,
-        eligible: Sequence[str],
-        ranker: LeaderCandidateRanker,
-        now: float,
-    ) -> tuple[str, ElectionMode]:
-        """Choose a leader by comparing the replicas' logs. The leader is "" if the election must wait."""
-        reported = self._current_log_ends(key, partition)
-        positions = {
-            broker: position
-            for broker, position in reported.items()
-            if self._may_lead(broker, now) and not position.lost
-        }
-        if self._compares_logs(partition) and not has_enough_reports(partition, positions):
-            first_seen = [
-                self._sessions[broker].first_seen for broker in partition.replicas if broker in self._sessions
-            ]
-            # A replica that has just restarted may have the longest log, so wait for it to report its log
-            # end. The wait is capped, so that repeated restarts cannot delay the election forever.
-            since = max(min(first_seen, default=now), self._leaderless_since[key])
-            until = min(
-                max([since, *first_seen]) + _COMPARISON_TIMEOUT * self._session_timeout,
-                since + 2 * _COMPARISON_TIMEOUT * self._session_timeout,
-            )
-            if now < until or (awaited_replicas(partition, reported) and key not in self._forced_at):
-                return "", ElectionMode.CLEAN
-        if positions.keys().isdisjoint(eligible):
-            return ranker.best(partition, eligible), ElectionMode.CLEAN
-        return most_complete_leader(partition, positions, ranker)
+    def _judge_election(
+        self, key: PartitionKey, stream: StreamRecord, partition: PartitionRecord, now: float
+    ) -> Elect | Wait:
+        forced_at = self._forced_at.get(key)
+        facts = ElectionFacts(
+            available={broker for broker in partition.replicas if self._may_lead(broker, now)},
+            reports=self._current_log_ends(key, partition),
+            compares_logs=self._compares_logs(partition),
+            is_grace_over=now >= self._end_of_grace(key, partition, now),
+            recovery_candidates=self._recovery_candidates(stream, partition),
+            is_recoverable=is_recoverable(partition, self._state.registry),
+            allows_unclean=stream.guarantees.unclean_election,
+            leaderless_for=(now - self._leaderless_since[key]) / self._session_timeout,
+            forced_for=None if forced_at is None else (now - forced_at) / self._session_timeout,
+        )
+        return judge_election(partition, facts)
+
+    def _end_of_grace(self, key: PartitionKey, partition: PartitionRecord, now: float) -> float:
+        """Return until when an election waits for absent replicas even if it could do without them.
+
+        A replica that has just restarted may have the longest log, so it gets time to report its log end. The
+        wait is capped, so that repeated restarts cannot delay the election forever.
+        """
+        first_seen = [
+            self._sessions[broker].first_seen for broker in partition.replicas if broker in self._sessions
+        ]
+        since = max(min(first_seen, default=now), self._leaderless_since[key])
+        timeout = _COMPARISON_TIMEOUT * self._session_timeout
+        return min(max([since, *first_seen]) + timeout, since + 2 * timeout)
 
     def _compares_logs(self, partition: PartitionRecord) -> bool:
         """Whether the logs of a partition are compared before one of its replicas leads."""
         is_supported = self._state.feature_level >= COMPARISON_LEVEL
         is_open = not partition.paused or replicates_paused(self._state.brokers.values())
         return is_supported and len(partition.replicas) > 1 and is_open
-
-    def _choose_unclean_leader(
-        self, key: PartitionKey, stream: StreamRecord, partition: PartitionRecord, now: float
-    ) -> tuple[str, ElectionMode]:
-        """Choose a leader and an election mode when no available replica is known to have every commit.
-
-        The leader is "" if the election must wait.
-        """
-        asked = self._recovery_candidates(stream, partition)
-        reported = self._current_log_ends(key, partition)
-        fit = {
-            broker: reported[broker] for broker in asked if broker in reported and self._may_lead(broker, now)
-        }
-        intact = {broker: position for broker, position in fit.items() if not position.lost}
-        unclean = stream.guarantees.unclean_election
-        if key in self._forced_at:
-            # A forced election waits only a limited time for the replicas to report their log ends.
-            if (
-                len(fit) < len(asked)
-                and now < self._forced_at[key] + _UNCLEAN_ELECTION_DELAY * self._session_timeout
-            ):
-                return "", ElectionMode.FORCED
-            return _longest_log(intact or fit), ElectionMode.FORCED
-        if is_recoverable(partition, self._state.registry):
-            if len(fit) < len(asked):
-                return "", ElectionMode.RECOVERED
-            # A replica that may have lost synced messages leads only if the stream allows unclean elections.
-            return (
-                (_longest_log(intact), ElectionMode.RECOVERED)
-                if intact or not unclean
-                else (_longest_log(fit), ElectionMode.UNCLEAN)
-            )
-        if not fit or not unclean:
-            return "", ElectionMode.UNCLEAN
-        waited = now - self._leaderless_since[key]
-        delay = _UNCLEAN_ELECTION_DELAY if len(fit) == len(asked) else 2 * _UNCLEAN_ELECTION_DELAY
-        return (
-            _longest_log(intact or fit) if waited >= delay * self._session_timeout else ""
-        ), ElectionMode.UNCLEAN
 
     def _transfer_changes(
         self, ranker: LeaderCandidateRanker, leader_counts: dict[str, int], now: float
@@ -775,14 +742,3 @@ def _is_broker_proposal_settled(proposal: _PendingProposal, record: RegisteredBr
     if proposal.kind is FenceBrokerOperation:
         return not record.alive and not in_sync
     return record.state is not BrokerState.ACTIVE
-
-
-def _longest_log(positions: Mapping[str, LogEndPosition]) -> str:
-    """Return the replica with the longest log, or "". Ties go to the one that has synced most."""
-    if not positions:
-        return ""
-    by_synced = sorted(positions, key=lambda broker: (-positions[broker].synced_offset, broker))
-    return most_complete_replica(
-        {broker: (position.last_epoch, position.next_offset) for broker, position in positions.items()},
-        tuple(by_synced),
-    )

@@ -9,7 +9,8 @@ Invariants:
 - A candidate that may report a position below the last committed message also makes the election wait for
   other replicas.
 - A replica supplies only messages that the asking replica has had, or that are committed.
-- Only an unclean election makes a replica discard a message that it knows to be committed.
+- Only an unclean election makes a replica discard a message that it knows to be committed. Whatever it does
+  discard is set aside and reported (`broker/replication/truncations.py`).
 - A former replica is deleted only after every in-sync replica has read the same messages from its own files.
 """
 
@@ -22,7 +23,7 @@ from typing import NamedTuple
 
 from liftbridge.core.epochs import Epochs, agreed_end, epoch_before
 from liftbridge.core.metadata.brokers import RegisteredBroker
-from liftbridge.core.metadata.comparison import AwaitedReplicas, LogEndPosition
+from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.offset_ranges import OffsetRanges, overlap, without
 from liftbridge.core.replication.messages import LogView
@@ -59,38 +60,37 @@ class Verdict(NamedTuple):
     """A row of `TABLE`.
 
     Attributes:
-        awaits: the replicas whose positions an election needs before it may rely on this log.
+        is_doubtful: whether an election must not rely on this log (`core/metadata/comparison.py`).
         claims_hole: whether the log's position includes a hole at its end that is not known to be committed.
             It must not if there are other candidates: if one of them lacks those offsets, they were never
             committed, and no replica might be able to fill the hole.
     """
 
     duty: Duty
-    awaits: AwaitedReplicas
+    is_doubtful: bool
     claims_hole: bool
 
 
 _C = LogCondition
 _S = Standing
-_A = AwaitedReplicas
-_INTACT = Verdict(Duty.NONE, _A.NONE, claims_hole=True)
+_INTACT = Verdict(Duty.NONE, is_doubtful=False, claims_hole=True)
 TABLE = {
     **{(_C.INTACT_END, standing): _INTACT for standing in Standing},
-    (_C.DAMAGED_END, _S.ONLY_REPLICA): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
-    (_C.DAMAGED_END, _S.NOT_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=False),
-    (_C.DAMAGED_END, _S.ONLY_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
-    (_C.DAMAGED_END, _S.CANDIDATE): Verdict(Duty.NONE, _A.CANDIDATES, claims_hole=False),
-    (_C.DAMAGED_END, _S.LEADER): Verdict(Duty.STEP_DOWN, _A.CANDIDATES, claims_hole=False),
-    (_C.UNRECORDED, _S.ONLY_REPLICA): Verdict(Duty.NONE, _A.NONE, claims_hole=True),
-    (_C.UNRECORDED, _S.NOT_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=False),
-    (_C.UNRECORDED, _S.ONLY_CANDIDATE): Verdict(Duty.NONE, _A.ALL, claims_hole=True),
-    (_C.UNRECORDED, _S.CANDIDATE): Verdict(Duty.NONE, _A.ALL, claims_hole=False),
-    (_C.UNRECORDED, _S.LEADER): Verdict(Duty.STEP_DOWN, _A.ALL, claims_hole=False),
-    (_C.UNUSABLE, _S.ONLY_REPLICA): Verdict(Duty.NONE, _A.NONE, claims_hole=False),
-    (_C.UNUSABLE, _S.NOT_CANDIDATE): Verdict(Duty.NONE, _A.NONE, claims_hole=False),
-    (_C.UNUSABLE, _S.ONLY_CANDIDATE): Verdict(Duty.WITHDRAW, _A.ALL, claims_hole=False),
-    (_C.UNUSABLE, _S.CANDIDATE): Verdict(Duty.WITHDRAW, _A.ALL, claims_hole=False),
-    (_C.UNUSABLE, _S.LEADER): Verdict(Duty.WITHDRAW, _A.ALL, claims_hole=False),
+    (_C.DAMAGED_END, _S.ONLY_REPLICA): Verdict(Duty.NONE, is_doubtful=False, claims_hole=True),
+    (_C.DAMAGED_END, _S.NOT_CANDIDATE): Verdict(Duty.NONE, is_doubtful=False, claims_hole=False),
+    (_C.DAMAGED_END, _S.ONLY_CANDIDATE): Verdict(Duty.NONE, is_doubtful=True, claims_hole=True),
+    (_C.DAMAGED_END, _S.CANDIDATE): Verdict(Duty.NONE, is_doubtful=True, claims_hole=False),
+    (_C.DAMAGED_END, _S.LEADER): Verdict(Duty.STEP_DOWN, is_doubtful=True, claims_hole=False),
+    (_C.UNRECORDED, _S.ONLY_REPLICA): Verdict(Duty.NONE, is_doubtful=False, claims_hole=True),
+    (_C.UNRECORDED, _S.NOT_CANDIDATE): Verdict(Duty.NONE, is_doubtful=False, claims_hole=False),
+    (_C.UNRECORDED, _S.ONLY_CANDIDATE): Verdict(Duty.NONE, is_doubtful=True, claims_hole=True),
+    (_C.UNRECORDED, _S.CANDIDATE): Verdict(Duty.NONE, is_doubtful=True, claims_hole=False),
+    (_C.UNRECORDED, _S.LEADER): Verdict(Duty.STEP_DOWN, is_doubtful=True, claims_hole=False),
+    (_C.UNUSABLE, _S.ONLY_REPLICA): Verdict(Duty.NONE, is_doubtful=False, claims_hole=False),
+    (_C.UNUSABLE, _S.NOT_CANDIDATE): Verdict(Duty.NONE, is_doubtful=False, claims_hole=False),
+    (_C.UNUSABLE, _S.ONLY_CANDIDATE): Verdict(Duty.WITHDRAW, is_doubtful=True, claims_hole=False),
+    (_C.UNUSABLE, _S.CANDIDATE): Verdict(Duty.WITHDRAW, is_doubtful=True, claims_hole=False),
+    (_C.UNUSABLE, _S.LEADER): Verdict(Duty.WITHDRAW, is_doubtful=True, claims_hole=False),
 }
 
 
@@ -140,7 +140,7 @@ def election_position(log: LogView, committed: int, verdict: Verdict) -> LogEndP
         end = max(holes[-1][0], committed)
         epoch = epoch_before(log.epochs, end + 1)
     damaged = sum(next_offset - first for first, next_offset in overlap(holes, [(0, end)])) if holes else 0
-    return LogEndPosition(epoch, end, min(end, log.synced_offset), False, damaged, verdict.awaits)
+    return LogEndPosition(epoch, end, min(end, log.synced_offset), False, damaged, verdict.is_doubtful)
 
 
 def most_complete(candidates: Sequence[str], missing: Mapping[str, int]) -> str:

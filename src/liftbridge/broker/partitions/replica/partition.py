@@ -38,7 +38,6 @@ from liftbridge.broker.partition_health import (
     PartitionHealthProblem,
     PartitionProblemCategory,
     PartitionProblemCause,
-    doubtful_log_problem,
     log_problem,
     metadata_problem,
 )
@@ -301,17 +300,7 @@ class PartitionReplica:
             return None
         if self.offline_role is not None:
             return self.offline_role.problem
-        worst = self._problems.worst(leads=self.is_named_leader)
-        if (
-            worst is None
-            or self.metadata.leader
-            or not self.replica_log.is_open
-            or self._broker not in self.metadata.elr
-        ):
-            return worst
-        if awaits := self.replica_log.verdict.awaits:
-            return doubtful_log_problem(worst, self.stream, self.metadata, self._broker, awaits)
-        return worst
+        return self._problems.worst(leads=self.is_named_leader)
 
     @property
     def retried_failure(self) -> PartitionHealthProblem | None:
