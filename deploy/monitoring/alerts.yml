@@ -133,6 +133,21 @@ groups:
           summary: "{{ $labels.instance }} has {{ $value }} offsets with other messages than another replica"
           description: "`liftbridge log verify --against` shows which replica is wrong."
 
+      # These two end after 15 minutes. A counter would not do, because a server often truncates before its first scrape.
+      - alert: LiftbridgeTailTruncated
+        expr: liftbridge_log_recently_truncated_messages{kind="tail"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has truncated {{ $value }} messages that a former leader may have acked"
+          description: "`liftbridge cluster status` and the server's log say where they are kept."
+
+      - alert: LiftbridgeCommittedMessagesTruncated
+        expr: liftbridge_log_recently_truncated_messages{kind="committed"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has truncated {{ $value }} committed messages after an unclean election"
+          description: "`liftbridge cluster status` and the server's log say where they are kept."
+
       - alert: LiftbridgeAcksSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le) (rate(liftbridge_ack_seconds_bucket[5m]))) > 1

@@ -210,3 +210,26 @@ tests:
             exp_annotations:
               summary: Group g has lost 490 messages of stream s
               description: Retention or a purge removed them unread. Keep messages for longer, or add members.
+
+  - name: truncations before the first scrape
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_log_recently_truncated_messages{job="liftbridge", instance="a:9300", kind="tail"}', values: "30x14 0x10"}
+      - {series: 'liftbridge_log_recently_truncated_messages{job="liftbridge", instance="a:9300", kind="committed"}', values: "4x14 0x10"}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: LiftbridgeTailTruncated}
+      - {eval_time: 20m, alertname: LiftbridgeCommittedMessagesTruncated}
+      - eval_time: 1m
+        alertname: LiftbridgeTailTruncated
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, instance: "a:9300", kind: tail}
+            exp_annotations:
+              summary: a:9300 has truncated 30 messages that a former leader may have acked
+              description: "`liftbridge cluster status` and the server's log say where they are kept."
+      - eval_time: 1m
+        alertname: LiftbridgeCommittedMessagesTruncated
+        exp_alerts:
+          - exp_labels: {severity: critical, job: liftbridge, instance: "a:9300", kind: committed}
+            exp_annotations:
+              summary: a:9300 has truncated 4 committed messages after an unclean election
+              description: "`liftbridge cluster status` and the server's log say where they are kept."

@@ -15,8 +15,8 @@ from liftbridge.core.replication.verdict import (
     Standing,
     condition_of,
     election_position,
+    judge_truncation,
     may_give_up,
-    may_truncate,
     most_complete,
     suppliable_end,
     verdict_on,
@@ -102,9 +102,10 @@ def test_only_an_unclean_election_truncates_a_committed_message():
         model = partition(())._replace(
             unclean_epoch=unclean_epoch, erasures=ErasedOffsetList(given_up=given_up)
         )
-        at_stake = set(range(offset, committed)) - offsets_in(holes) - offsets_in(given_up)
-        allowed = may_truncate(holed(holes, (2, 5)), offset, committed, model)
-        assert allowed == (not at_stake or unclean_epoch > 2)
+        removed = set(OFFSETS[offset:]) - offsets_in(holes) - offsets_in(given_up)
+        at_stake = removed & set(range(committed))
+        expected = None if at_stake and unclean_epoch == 2 else (len(at_stake), len(removed - at_stake))
+        assert judge_truncation(holed(holes, (2, 5)), offset, committed, model) == expected
 
 
 def histories():

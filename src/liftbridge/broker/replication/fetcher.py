@@ -21,13 +21,8 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.peers import LinkToLeader
-from liftbridge.broker.replication.replica import (
-    KEPT_ASIDE,
-    FollowerListener,
-    ReplicatedLog,
-    isolated,
-    key_of,
-)
+from liftbridge.broker.replication.replica import FollowerListener, ReplicatedLog, isolated, key_of
+from liftbridge.broker.replication.truncations import TruncationReporter
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.replication.follower import (
     Action,
@@ -60,6 +55,7 @@ class FetcherOwnerInterface(Protocol):
 
     broker: str
     other_appends: int
+    truncations: TruncationReporter
     ask_producers: Callable[[str, PartitionKey], Awaitable[bytes | None]]
 
     @property
@@ -215,26 +211,13 @@ class ReplicaFetcher(BatchReceiver):
         self.begin()
 
     async def _truncate(self, action: TruncateLogAction | ResetLogAction) -> None:
-        """Remove the records that the leader does not have, in a worker thread.
-
-        A copy is kept first, because they may be committed records that the leader has lost without noticing.
-        """
+        """Remove the records that the leader does not have, and begin a new session."""
         assert self._idle is not None
-        log = self.partition.log
         role = self.partition.role
-        cut = log.maintenance.truncate if isinstance(action, TruncateLogAction) else log.maintenance.begin_at
-        logger.info(
-            "%s: truncating the log at offset %d; it ended at %d",
-            self.partition,
-            action.offset,
-            log.next_offset,
-        )
         self.partition.high_watermark = min(self.partition.high_watermark, action.offset - 1)
         try:
             with trio.CancelScope(shield=True):
-                if kept := await trio.to_thread.run_sync(log.maintenance.set_aside, action.offset):
-                    logger.info(KEPT_ASIDE, self.partition, "the truncated messages", kept)
-                await trio.to_thread.run_sync(cut, action.offset)
+                await self._server.truncations.truncate(self.partition, self.leader, action)
             self._asked_removals_end = 0
             self.partition.truncated()
             role.truncated()

@@ -35,6 +35,7 @@ from liftbridge.broker.replication.followers import (
     PartitionFollowerTracker,
 )
 from liftbridge.broker.replication.replica import FollowerListener, ReplicatedLog, isolated, key_of
+from liftbridge.broker.replication.truncations import TruncationReporter
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
@@ -99,6 +100,7 @@ class PartitionReplicator:
         )
         self.lease = lease
         self.other_appends = 0
+        self.truncations = TruncationReporter()
         self._led = LedPartitionRegistry(
             controller, lease, max_lag, fill_rate, lambda: self.other_appends, peers.read_cycle
         )

@@ -7,7 +7,7 @@ Tests: tests/system/clustering/test_cluster.py, tests/broker/obs/test_obs_endpoi
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from liftbridge.broker.cluster.service import ClusterService
@@ -20,7 +20,7 @@ from liftbridge.broker.replication.repairer import FINDERS, DamagedLogRepairer
 from liftbridge.broker.replication.replica import RepairableReplica
 from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.broker.replication.stalled_leaders import StalledLeaderDetector
-from liftbridge.broker.services import BaseServerService, ServiceRegistry
+from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.broker_operations import BrokerOperation
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operations import Operation
@@ -104,7 +104,11 @@ class ReplicationService(BaseServerService):
         requests.serve(SAVED_PRODUCERS, partial(answer_producers, find))
         return ReplicaRangeComparator(requests, find, spend, damaged)
 
+    def problems(self) -> Iterable[ServerProblem]:
+        return self.replicator.truncations.problems()
+
     def add_metrics(self, metrics: MetricFamilies) -> None:
+        self.replicator.truncations.add_metrics(metrics)
         repairer = self.repairer
         text = "Damaged ranges of offsets that were found in logs, by the part that found them."
         damage = metrics.counter("log_damage_found_total", text)

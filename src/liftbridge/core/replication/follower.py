@@ -12,7 +12,7 @@ The follower's synced offset comes from its own log only, never from the leader'
 Invariants:
 - A batch is appended only if it follows the end of the log, belongs to the current session and leader epoch,
   and has an epoch that neither decreases nor exceeds the leader's.
-- The high watermark is below the end of the local log, and decreases only if `may_truncate` allows it.
+- The high watermark is below the end of the local log, and decreases only if `judge_truncation` allows it.
 - The log is never changed for a leader whose epoch is older than the newest one in the log. Such a leader was
   deposed, and the metadata that names it is stale.
 - No data is accepted between a `TruncateLogAction` action and the next session.
@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from itertools import count
 from typing import TypeAlias
@@ -40,24 +40,26 @@ from liftbridge.core.replication.messages import (
     LogStartAheadResponse,
     LogView,
 )
-from liftbridge.core.replication.verdict import is_abandoned, may_truncate
+from liftbridge.core.replication.verdict import NO_LOSS, TruncationLoss, is_abandoned, judge_truncation
 from liftbridge.native._replication import NOTHING, AppendBatchesAction, FollowerSteadyState, NoAction
 
 
 @dataclass(frozen=True, slots=True)
 class TruncateLogAction:
     """Action: truncate the log at `offset`, including empty batches there, then call
-    `FollowerStateMachine.begin`."""
+    `FollowerStateMachine.begin`. The caller must report the `loss`."""
 
     offset: int
+    loss: TruncationLoss = field(default=NO_LOSS, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class ResetLogAction:
     """Action: replace the log with an empty one that starts at `offset`, then call
-    `FollowerStateMachine.begin`."""
+    `FollowerStateMachine.begin`. The caller must report the `loss`."""
 
     offset: int
+    loss: TruncationLoss = field(default=NO_LOSS, compare=False)
 
 
 class BatchRejectReason(Enum):
@@ -294,29 +296,29 @@ class FollowerStateMachine(FollowerSteadyState):
             return self._reset_log(target)
         if message.epoch >= log.last_epoch and target >= log.next_offset:
             return self._restart_session(BatchRejectReason.NO_PROGRESS)
+        if (loss := self._judge_truncation(target)) is None:
+            return self._fail_replica(target)
         if target <= self._high_watermark:
-            if not self._may_truncate(target):
-                return self._fail_replica(target)
             self._high_watermark = self._leader_committed = target - 1
         self._session = None
-        return TruncateLogAction(target)
+        return TruncateLogAction(target, loss)
 
     def _reset_log(self, offset: int) -> Action:
         """Discard the whole log, which has nothing in common with the leader's, and continue at `offset`.
 
         The discarded records either precede the leader's log or were never committed.
         """
-        if not self._may_truncate(offset):
+        if (loss := self._judge_truncation(offset)) is None:
             return self._fail_replica(offset)
         log = self._log
         if log.start_offset == log.next_offset == offset and log.last_epoch == NO_EPOCH:
             return self._restart_session(BatchRejectReason.NO_PROGRESS)
         self._high_watermark = self._leader_committed = min(self._high_watermark, offset - 1)
         self._session = None
-        return ResetLogAction(offset)
+        return ResetLogAction(offset, loss)
 
-    def _may_truncate(self, offset: int) -> bool:
-        return may_truncate(self._log, offset, self._high_watermark + 1, self._partition)
+    def _judge_truncation(self, offset: int) -> TruncationLoss | None:
+        return judge_truncation(self._log, offset, self._high_watermark + 1, self._partition)
 
     def _fail_replica(self, offset: int) -> FailReplicaAction:
         self.damaged = True

@@ -201,13 +201,38 @@ def may_give_up(unanswered: Iterable[str], running: Sequence[str], *, matches_le
 # -- may it truncate?
 
 
-def may_truncate(log: LogView, offset: int, committed: int, partition: PartitionRecord) -> bool:
-    """Whether a follower may discard its log from `offset` on. The offsets below `committed` are committed.
+class TruncationLoss(NamedTuple):
+    """The numbers of messages that a truncation removes.
 
-    Holes and offsets that the cluster has given up do not count, because no message is lost with them.
+    Attributes:
+        committed: those that the replica knows to be committed.
+        tail: the later ones. A former leader may have acked them with the policy `LEADER`. They may even be
+            committed, because a replica learns of a commit late, and records it later still.
     """
-    at_stake = without([(max(offset, log.start_offset), committed)], log.holes)
-    return not without(at_stake, partition.erasures.given_up) or is_abandoned(log, partition.unclean_epoch)
+
+    committed: int = 0
+    tail: int = 0
+
+
+NO_LOSS = TruncationLoss()
+
+
+def judge_truncation(
+    log: LogView, offset: int, committed: int, partition: PartitionRecord
+) -> TruncationLoss | None:
+    """Return what a follower loses by discarding its log from `offset` on, or None if it must not do that.
+
+    The offsets below `committed` are committed. Holes and offsets that the cluster has given up do not count,
+    because no message is lost with them.
+    """
+    first = max(offset, log.start_offset)
+
+    def count(start: int, end: int) -> int:
+        held = without(without([(start, end)], log.holes), partition.erasures.given_up)
+        return sum(range_end - range_start for range_start, range_end in held)
+
+    loss = TruncationLoss(count(first, committed), count(max(first, committed), log.next_offset))
+    return None if loss.committed and not is_abandoned(log, partition.unclean_epoch) else loss
 
 
 # -- may its files go?
