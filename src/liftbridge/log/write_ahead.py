@@ -140,7 +140,7 @@ class WriteAheadLog:
             ):
                 return
             file_id = os.urandom(16)
-            self._unreplayed = WriteAheadContent(file_id)  # so that `clear` removes what a failure leaves
+            self._unreplayed = WriteAheadContent(self._path)  # so that `clear` removes what a failure leaves
             ring = create_ring(self._path, file_id, self._capacity)
             self._manifest.set_write_ahead_id(file_id)
             self._manifest.flush()
@@ -190,8 +190,7 @@ class WriteAheadLog:
         if self._ring is not None:
             self._retire(self._ring)
         elif self._identities is None:
-            self._unreplayed = self._read()
-            self._identities = set(self._unreplayed.logs)
+            self._load(self._manifest.write_ahead_id)
             if self._identities:
                 logger.info("replaying %s into %d logs", self._path, len(self._identities))
         if (content := self._unreplayed) is None:
@@ -206,11 +205,21 @@ class WriteAheadLog:
                 errors.append(error)
         if errors and self._identities != set(content.logs):
             self._manifest.flush_before_deletion()  # it has to record any damage that the new file hides
-            replace_log_file(self._path, encode_content(content))
-            self._identities = set(content.logs)
+            self._reduce(content)
         if errors:
             raise errors[0]
         self._delete()
+
+    def _reduce(self, content: WriteAheadContent) -> None:
+        """Replace the file with one that has only the entries that are still needed."""
+        replace_log_file(self._path, encode_content(content))
+        self._manifest.distrust(map(key_of_identity, content.changed))
+        self._unreplayed = self._identities = None  # the entries have moved, so they have to be found again
+        self._load(content.file_id)
+
+    def _load(self, file_id: bytes) -> None:
+        self._unreplayed = self._read(file_id)
+        self._identities = set(self._unreplayed.logs)
 
     def _retire(self, ring: WriteAheadRing) -> None:
         """Sync the logs that have entries, and keep the entries of those that cannot be synced."""
@@ -223,13 +232,13 @@ class WriteAheadLog:
         if ring.error is not None:
             logger.warning("%s has failed, and is replaced: %s", self._path, ring.error)
         failed = {log.identity for log in list(ring.pending)}
-        content = self._read() if failed else WriteAheadContent()
-        content.logs = {identity: pieces for identity, pieces in content.logs.items() if identity in failed}
+        content = self._read(self._manifest.write_ahead_id) if failed else WriteAheadContent(self._path)
+        content.logs = {identity: entries for identity, entries in content.logs.items() if identity in failed}
         self._unreplayed = content
         self._ring = None
 
-    def _read(self) -> WriteAheadContent:
-        content = read_content(self._path, self._manifest.write_ahead_id)
+    def _read(self, file_id: bytes) -> WriteAheadContent:
+        content = read_content(self._path, file_id)
         if content.damage:
             self.damage = content.damage
             logger.error(
@@ -244,8 +253,12 @@ class WriteAheadLog:
     def _replay(self, content: WriteAheadContent, key: LogKey) -> None:
         identity = identity_of(key)
         directory = log_directory(self._data_dir, key)
-        if not replay(directory, key, content.logs.get(identity, [])):
+        if not replay(directory, key, content.pieces(identity)):
             logger.error("%s may lack its last messages, because a segment's header is damaged", directory)
+            self._manifest.distrust([key])
+        if identity in content.changed:
+            self.damage = self.damage or "it has changed during the replay"
+            logger.error("%s may lack its last messages, because %s has changed", directory, self._path)
             self._manifest.distrust([key])
         content.logs.pop(identity, None)
 

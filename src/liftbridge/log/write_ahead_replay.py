@@ -10,7 +10,7 @@ The functions block, and raise OSError.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
@@ -22,7 +22,7 @@ from liftbridge.log.write_ahead_file import SegmentBytes
 from liftbridge.util.durable_files import write_all
 
 
-def replay(directory: Path, key: LogKey, pieces: list[SegmentBytes]) -> bool:
+def replay(directory: Path, key: LogKey, pieces: Iterable[SegmentBytes]) -> bool:
     """Write and sync the entries of a log. Returns False if a segment with a damaged header lacks some."""
     is_complete = True
     for fd, header, own in _open_segments(directory, key, pieces, os.O_RDWR):
@@ -40,15 +40,15 @@ def replay(directory: Path, key: LogKey, pieces: list[SegmentBytes]) -> bool:
     return is_complete
 
 
-def needs_replay(directory: Path, key: LogKey, pieces: list[SegmentBytes]) -> bool:
+def needs_replay(directory: Path, key: LogKey, pieces: Iterable[SegmentBytes]) -> bool:
     """Return whether a replay would change a segment of a log."""
     segments = _open_segments(directory, key, pieces, os.O_RDONLY)
     return any(header is not None and not _contains(fd, own) for fd, header, own in segments)
 
 
 def _open_segments(
-    directory: Path, key: LogKey, pieces: list[SegmentBytes], flags: int
-) -> Iterator[tuple[int, SegmentHeader | None, list[SegmentBytes]]]:
+    directory: Path, key: LogKey, pieces: Iterable[SegmentBytes], flags: int
+) -> Iterator[tuple[int, SegmentHeader | None, Iterable[SegmentBytes]]]:
     """Yield each segment that has not been replaced, with its header (None if damaged) and its entries."""
     for (base_offset, created), own in groupby(pieces, lambda piece: (piece.base_offset, piece.created)):
         try:
@@ -60,10 +60,10 @@ def _open_segments(
             with suppress(ValueError):  # recovery reports an unknown format
                 header = SegmentHeader.decode(os.pread(fd, SEGMENT_HEADER_BYTES, 0))
             if header is None or header == SegmentHeader(*key, base_offset, created):
-                yield fd, header, list(own)
+                yield fd, header, own
         finally:
             os.close(fd)
 
 
-def _contains(fd: int, pieces: list[SegmentBytes]) -> bool:
+def _contains(fd: int, pieces: Iterable[SegmentBytes]) -> bool:
     return all(os.pread(fd, len(piece.data), piece.position) == piece.data for piece in pieces)

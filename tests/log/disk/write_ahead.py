@@ -274,7 +274,12 @@ def _replay_into_any_file(patch) -> None:
 
 def _replay_only_what_differs(patch) -> None:
     replay, needs_replay = write_ahead_replay.replay, write_ahead_replay.needs_replay
-    patch(write_ahead, "replay", lambda *log: not needs_replay(*log) or replay(*log))
+
+    def replay_if_needed(directory, key, pieces):
+        log = directory, key, list(pieces)
+        return not needs_replay(*log) or replay(*log)
+
+    patch(write_ahead, "replay", replay_if_needed)
 
 
 MUTANTS = {

@@ -46,7 +46,7 @@ def check_write_ahead(data_dir: Path) -> WriteAheadStatus:
             f"or with `{_repair_command(data_dir)} --accept-loss`"
         )
         return WriteAheadStatus(damage, needs_replay=True)
-    logs = {key_of_identity(identity): pieces for identity, pieces in content.logs.items()}
+    logs = {key_of_identity(identity): content.pieces(identity) for identity in content.logs}
     is_behind = any(needs_replay(log_directory(data_dir, key), key, pieces) for key, pieces in logs.items())
     return WriteAheadStatus(needs_replay=is_behind)
 
@@ -69,8 +69,9 @@ def _repair_command(data_dir: Path) -> str:
 def replay_and_keep(data_dir: Path, manifest: Manifest) -> str:
     """Replay the file without deleting it, and return its damage or "". The caller holds the lock."""
     content = read_content(data_dir / WRITE_AHEAD_FILE, manifest.write_ahead_id)
-    for identity, pieces in content.logs.items():
-        replay(log_directory(data_dir, key_of_identity(identity)), key_of_identity(identity), pieces)
+    for identity in content.logs:
+        key = key_of_identity(identity)
+        replay(log_directory(data_dir, key), key, content.pieces(identity))
     return content.damage
 
 

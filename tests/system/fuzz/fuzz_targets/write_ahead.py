@@ -20,7 +20,13 @@ from fuzz_targets.script import Script, written
 from fuzz_targets.segments import CUT_OFF, CUT_OUT, FLIP, INSERT, OVERWRITE, altered
 from liftbridge._log import BatchBuilder, crc32c
 from liftbridge.log import Log, LogOptions
-from liftbridge.log.write_ahead_file import WriteAheadContent, create_ring, encode_content, parse_content
+from liftbridge.log.write_ahead_file import (
+    SegmentBytes,
+    WriteAheadContent,
+    create_ring,
+    encode_content,
+    read_content,
+)
 
 INSTRUMENTED = ("liftbridge.log",)
 MAX_LENGTH = 256
@@ -77,10 +83,20 @@ def mended(data: bytes) -> bytes:
     return bytes(content)
 
 
-def bytes_of(content: WriteAheadContent) -> set[tuple[bytes, int, int]]:
+def parsed(data: bytes, expected_id: bytes) -> tuple[WriteAheadContent, dict[bytes, list[SegmentBytes]]]:
+    """The content of a file, which is valid until the next call, and the pieces of its logs."""
+    path = scratch() / "write-ahead-file"
+    path.write_bytes(data)
+    content = read_content(path, expected_id)
+    logs = {identity: list(content.pieces(identity)) for identity in content.logs}
+    assert not content.changed
+    return content, logs
+
+
+def bytes_of(logs: dict[bytes, list[SegmentBytes]]) -> set[tuple[bytes, int, int]]:
     return {
         (identity, piece.position + at, value)
-        for identity, pieces in content.logs.items()
+        for identity, pieces in logs.items()
         for piece in pieces
         for at, value in enumerate(piece.data)
     }
@@ -91,13 +107,12 @@ def run(data: bytes) -> None:
     frames, flags = FRAMES[script.number() % len(FRAMES)], script.number()
     is_forged, expected_id = flags & 1, b"" if flags & 2 else FILE_ID
     changed = altered(script, {"file": original(frames)})["file"]
-    content = parse_content(mended(changed) if is_forged else changed, expected_id)
-    assert sum(len(piece.data) for pieces in content.logs.values() for piece in pieces) <= 3 * len(changed)
-    if content.logs:
-        assert parse_content(encode_content(content), content.file_id) == WriteAheadContent(
-            content.file_id, content.logs
-        )
+    content, logs = parsed(mended(changed) if is_forged else changed, expected_id)
+    assert sum(len(piece.data) for pieces in logs.values() for piece in pieces) <= 3 * len(changed)
+    if logs:
+        again, same_logs = parsed(b"".join(encode_content(content)), content.file_id)
+        assert same_logs == logs and not again.damage
     if not is_forged:
-        assert bytes_of(content) <= bytes_of(parse_content(original(frames), FILE_ID))
+        assert bytes_of(logs) <= bytes_of(parsed(original(frames), FILE_ID)[1])
         if expected_id and not content.damage and frames * PAGE < CAPACITY:
-            assert all(len(pieces) == 1 and pieces[0].position == PAGE for pieces in content.logs.values())
+            assert all(len(pieces) == 1 and pieces[0].position == PAGE for pieces in logs.values())
