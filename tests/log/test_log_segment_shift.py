@@ -46,7 +46,7 @@ def start_after_recovery(root):
     assert log.damage == ()
     assert numbers(read_all(log)) == list(range(log.start_offset, RECORDS))
     log.close()
-    assert not list(root.glob("log/*.shift-*"))
+    assert not list(root.glob("log/*.shift*"))
     shutil.rmtree(root)
     return log.start_offset
 

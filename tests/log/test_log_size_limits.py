@@ -200,7 +200,8 @@ def test_failed_shift_is_reported_and_completed_by_recovery(tmp_path, monkeypatc
             log.maintenance.retain(0, 100)
     log.close()
     findings = [each for each in LogInspector(tmp_path).items() if isinstance(each, InspectionFinding)]
-    assert [each.advice for each in findings if each.damage] == ["start the server, which completes that"]
+    (damage,) = [each for each in findings if each.damage]
+    assert damage.kind == "unreadable" and "start it" in damage.advice
     log = open_log(tmp_path)
     assert (kept(log), log.damage) == (30, ())
     log.close()

@@ -62,8 +62,8 @@ def repair(
     """
     promised = manifest.promise_of((stream_id, partition))
     if promised.start == UNKNOWN_START:
-        # A segment whose shift was interrupted has another name, and would not count as the first file.
-        finish_shifts(directory, [path.name for path in directory.glob("*")])
+        # A segment whose shift was interrupted may have another name, and would not count as the first file.
+        finish_shifts(directory)
         # Retention may have removed what precedes the first file, and nobody has accepted that as a loss.
         bases = (int(path.stem) for path in directory.glob(f"*{SEGMENT_SUFFIX}") if path.stem.isdecimal())
         promised = promised._replace(start=min(bases, default=UNKNOWN_START))

@@ -49,7 +49,7 @@ from liftbridge.log.segment_scan import (
     BufferedFile,
     SegmentScan,
 )
-from liftbridge.log.segment_shift import is_shift_name
+from liftbridge.log.segment_shift import is_shift_name, without_shifted
 from liftbridge.log.set_aside import DAMAGED_SUFFIX, KEPT_DAYS, is_set_aside
 
 __all__ = [
@@ -164,7 +164,7 @@ class LogInspector:
         promised = self._promised or ManifestEntry()
         with suppress(OSError):
             promised = with_old_notes(promised, self.directory, names)
-        names = yield from self._finish_swaps(names)
+        names = yield from self._finish_swaps(without_shifted(names))
         paths = [self.directory / name for name in names if _SEGMENT_NAME.fullmatch(name.removesuffix(_SWAP))]
         in_place: list[InspectedSegment] = []
         misplaced: list[InspectedSegment] = []
@@ -440,11 +440,11 @@ class LogInspector:
                     text = "a temporary file that a stopped server has left behind"
                     yield InspectionFinding("leftover", False, path, text, ADVICE_NOTHING)
             elif is_shift_name(name):
-                if not self.live:
-                    text = "the server was stopped while retention shortened this segment on a full disk"
-                    yield InspectionFinding(
-                        "unreadable", True, path, text, "start the server, which completes that"
-                    )
+                text = "retention has begun to shorten the first segment on a full disk"
+                advice = (
+                    "try again if the server is running; otherwise start it, or run `liftbridge log repair`"
+                )
+                yield InspectionFinding("unreadable", True, path, text, advice)
             elif is_set_aside(name):
                 text = "messages that the server has removed from the log, and that may have been committed"
                 advice = (

@@ -118,6 +118,7 @@ class Log(LogOffsets):
             replicated=replicated,
             create=create,
             power_lost=power_lost,
+            with_reserve=shared.with_reserve,
         )
         recovered = recover_files()
         if rejected := reject_truncated_records(recovered, codecs):

@@ -268,13 +268,15 @@ class LogMaintenance:
             if not is_disk_full(error):
                 raise
             cause = why_no_shift(old, position) if state.shared.may_shift() else "an upgrade is unfinished"
-            if cause:
+            shifted = None if cause else self._shift(sealed, old, position, start)
+            if shifted is None:
+                cause = cause or "even that needs about 1 MiB, and the server has used up its reserve"
                 raise OSError(
                     error.errno,
                     f"{error.strerror}: shortening a segment needs {ceil((old.end - position) / 2**20)} MiB "
                     f"for a copy, and cannot be done in place because {cause}",
                 ) from error
-            new = self._shift(sealed, old, position, start)
+            new = shifted
         else:
             self._install_copy(cleaned, new)
         if not new.holes:
@@ -282,16 +284,22 @@ class LogMaintenance:
         self._removed += (sealed,)
         self._delete_removed()
 
-    def _shift(self, sealed: SealedSegment, old: LogSegment, position: int, start: int) -> LogSegment:
-        """Shorten the first segment in place. Its readers wait meanwhile."""
+    def _shift(self, sealed: SealedSegment, old: LogSegment, position: int, start: int) -> LogSegment | None:
+        """Shorten the first segment in place, while its readers wait. Returns None if there is no room."""
         state = self._state
         with self._reader.opening:
             state.check_usable()
-            path = begin_shift(old, position, start)
+            try:
+                path = state.shared.with_reserve(partial(begin_shift, old, position, start))
+            except OSError as error:
+                if not is_disk_full(error):
+                    raise
+                return None
             state.shifted_start = start
             state.shared.open_segments.forget(sealed)
             try:
-                new, _ = open_segment(finish_shift(path), os.O_RDONLY, state.codecs, PreviousBatchInfo())
+                state.shared.with_reserve(partial(finish_shift, path))
+                new, _ = open_segment(path, os.O_RDONLY, state.codecs, PreviousBatchInfo())
                 scan_to(new, new.size, sealed.next_offset)
             except OSError as error:
                 state.failed = error

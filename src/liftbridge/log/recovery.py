@@ -37,6 +37,7 @@ import re
 import time
 import uuid
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from liftbridge._log import (
@@ -65,7 +66,8 @@ from liftbridge.log.index import SegmentSummary, ends_with, load_index, read_sum
 from liftbridge.log.layout import ENCRYPTED
 from liftbridge.log.manifest import UNKNOWN_START, Manifest, ManifestEntry
 from liftbridge.log.migration import with_old_notes
-from liftbridge.log.segment_shift import finish_shifts
+from liftbridge.log.resources import WithReserve, without_reserve
+from liftbridge.log.segment_shift import finish_shifts, is_shift_name
 from liftbridge.log.segment_swap import CLEANED_SUFFIX, SWAP_SUFFIX, finish_swaps
 from liftbridge.log.segments import (
     CodecFactory,
@@ -146,6 +148,7 @@ def recover(
     create: bool = True,
     power_lost: bool = False,
     deep: bool = False,
+    with_reserve: WithReserve = without_reserve,
 ) -> RecoveredLog:
     """Recover the log in a directory. Blocks.
 
@@ -156,6 +159,7 @@ def recover(
         create: create the log if it has no segments, instead of raising LogMissingError.
         power_lost: a power failure may have destroyed unsynced data since the log was open.
         deep: also scan segments that have a valid index file, in order to find all damage.
+        with_reserve: finds room on a full disk for completing a shift, which frees space.
 
     Raises LogIdentityMismatchError if the files belong to another stream; LogDamagedError if two files have
     the same offsets, or if a newer version has written them; LogError if a key is missing; OSError.
@@ -173,6 +177,7 @@ def recover(
             replicated=replicated,
             power_lost=power_lost,
             deep=deep,
+            with_reserve=with_reserve,
         )
         recovery.truncated_bytes = cut
         recovery.indexed = indexed
@@ -233,7 +238,9 @@ class _LogRecovery:
         replicated: bool,
         power_lost: bool,
         deep: bool,
+        with_reserve: WithReserve,
     ) -> None:
+        self.with_reserve = with_reserve
         self.deep = deep
         self.replicated = replicated
         self.power_lost = power_lost
@@ -315,7 +322,8 @@ class _LogRecovery:
             names = self._names()
         except (FileNotFoundError, NotADirectoryError):
             names = []
-        if finish_shifts(self.directory, names):
+        if any(map(is_shift_name, names)):
+            self.with_reserve(partial(finish_shifts, self.directory))
             names = self._names()
         if not create and not any(map(_is_evidence_of_log, names)):
             raise LogMissingError(f"the files in {self.directory} are gone")

@@ -18,6 +18,10 @@ class WithReserve(Protocol):
     def __call__(self, write: Callable[[], T]) -> T: ...
 
 
+def without_reserve(write: Callable[[], T]) -> T:
+    return write()
+
+
 class SharedLogResources:
     """The manifest, the write-ahead log if any, the known errors of the clock, and limits on open segments.
 
@@ -32,5 +36,5 @@ class SharedLogResources:
         self.clock = TimestampCorrector()
         self.open_files = OpenLogFileLimiter()
         self.open_segments = OpenSegmentCache()
-        self.with_reserve: WithReserve = lambda write: write()
+        self.with_reserve: WithReserve = without_reserve
         self.may_shift: Callable[[], bool] = lambda: True
