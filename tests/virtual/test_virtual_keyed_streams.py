@@ -167,7 +167,7 @@ async def test_creation_and_status_say_that_one_replica_will_not_survive(cluster
         assert ["cluster replicas lone 3" in each for each in warnings] == [True] * (name == "lone")
     async with cluster.client() as client:
         (risk,) = (await client.cluster.status()).risks
-        assert (risk.cause, list(risk.partitions)) == ("one_replica", [("lone", 0)])
+        assert (risk.cause, list(risk.partitions)) == ("one_replica", [("lone", 0), ("plain", 0)])
 
 
 @scenario

@@ -38,7 +38,7 @@ from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.coverage import Period
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
-from liftbridge.protocol.stream_settings import FIELDS
+from liftbridge.protocol.stream_settings import FIELDS, REPLICATED
 
 NextBlock = Callable[[], Awaitable[backup_pb2.Block]]
 
@@ -298,6 +298,8 @@ class RestorePlanner:
             has_queues=planned.source.has("queue"),
         )
         planned.definition = api_pb2.CreateStreamRequest.FromString(answer.definition)
+        if definition.durability == REPLICATED and not (planned.definition.durability or planned.overrides.durability):
+            self._reporter.note(f"stream {planned.name} loses the durability `replicated`, which needs servers of version 0.9")
         self.max_request_bytes = answer.max_request_bytes
         if answer.replication_factor < definition.replicationFactor:
             planned.definition.replicationFactor = answer.replication_factor

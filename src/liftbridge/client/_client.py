@@ -35,6 +35,7 @@ from liftbridge.client._queues.methods import ClientWorkQueueMixin
 from liftbridge.client._streams.existing_stream import check_existing_stream
 from liftbridge.client._streams.keyed import KeyReader, append_request, is_valid_key
 from liftbridge.client._streams.stream_subjects import (
+    NO_DURABILITY,
     NO_KEYED_STREAMS,
     log_warnings,
     put_subjects,
@@ -82,7 +83,7 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.names import CURSORS_STREAM, STREAM_CREATED_HEADER
-from liftbridge.protocol.stream_settings import SETTINGS
+from liftbridge.protocol.stream_settings import REPLICATED, SETTINGS
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -150,6 +151,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         nats_zero_suffix: bool | None = None,
         keyed: bool | None = None,
         key_from_subject: int | None = None,
+        durability: str | None = None,
         exist_ok: bool = False,
         timeout: float | None = None,
     ) -> bool:
@@ -169,6 +171,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             keyed: Keep each key in one partition and index it, for `append`, `history` and
                 `start="latest_per_key"` (docs/guides/keyed-streams.md).
             key_from_subject: Use this many leading tokens of the subject as the key. It implies `keyed`.
+            durability: `"replicated"` gives the stream at least three replicas and a minimum ISR of 2, and
+                makes every ack wait for the commit. `"standard"` opts out where the servers default to that.
             exist_ok: Accept an existing stream of that name and leave it unchanged. A warning is logged if it
                 has another number of partitions, fewer replicas or other settings than requested.
 
@@ -181,7 +185,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 earlier attempt of this call may have created it.
             ValueError: A duration is a bare number that is implausibly short as milliseconds.
             InvalidArgumentError: The server rejects the name, a subject or a setting.
-            UnsupportedError: The server is too old for several subjects, or for a keyed stream.
+            UnsupportedError: The server is too old for several subjects, or for a keyed or replicated stream.
         """
         arguments = locals()
         subjects = subjects_of(name if subject is None else subject)
@@ -208,7 +212,10 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                     error.message += "; an earlier attempt of this call was cut off and may have created it"
                 raise
         else:
-            log_warnings(api_pb2.CreateStreamResponse.FromString(response))
+            created = api_pb2.CreateStreamResponse.FromString(response)
+            log_warnings(created)
+            if durability == REPLICATED and not created.replicated:
+                await self._undo_creation(name, NO_DURABILITY, timeout)
             if keyed or key_from_subject:
                 await self._confirm_keyed(name, timeout)
             return True
@@ -228,9 +235,11 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
     async def _confirm_keyed(self, name: str, timeout: float | None) -> None:
         """Undo the creation of a stream if an older server has ignored that it should be keyed."""
         created = (await self.metadata([name], timeout=timeout)).streams.get(name)
-        if created is None or created.keyed:
-            return
-        text = NO_KEYED_STREAMS
+        if created is not None and not created.keyed:
+            await self._undo_creation(name, NO_KEYED_STREAMS, timeout)
+
+    async def _undo_creation(self, name: str, text: str, timeout: float | None) -> None:
+        """Delete a new stream that lacks a requested setting, and raise UnsupportedError with `text`."""
         try:
             await self.delete_stream(name, timeout=timeout)
         except RpcError as error:

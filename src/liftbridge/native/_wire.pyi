@@ -168,6 +168,7 @@ class PartitionSink(SubscriptionSink):
     leader_acks: AckQueue
     commit_acks: AckQueue
     check_offsets: bool
+    commits_before_acks: bool
     readonly: bool
     refusal: tuple[Reason, str]
     holding: bool

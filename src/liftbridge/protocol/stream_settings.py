@@ -18,6 +18,10 @@ from liftbridge.util.quantities import INT64_MAX, MINUTE, SECOND
 
 INT32_MAX = 2**31 - 1
 
+# The values of the setting `durability`.
+STANDARD = "standard"
+REPLICATED = "replicated"
+
 
 class StreamSettingSpec(NamedTuple):
     """The declaration of one stream setting.
@@ -198,6 +202,19 @@ class StreamSettings:
         "when messages are synced to disk",
         words={"always": "before each ack", "interval": "periodically", "never": "never"},
     )
+    durability: str | None = _setting(
+        "word",
+        "Durability",
+        "replicated keeps at least 3 replicas and a minimum ISR of 2, and makes every ack wait for the "
+        "commit; standard leaves these choices to the other settings and to publishers",
+        words={STANDARD: "as the replicas and publishers choose", REPLICATED: "at least three copies"},
+        level=10,
+    )
+
+    @property
+    def is_replicated(self) -> bool:
+        """Whether the stream has the durability `replicated` (`core/metadata/durability.py`)."""
+        return self.durability == REPLICATED
 
     @property
     def uses_private_subjects(self) -> bool:
@@ -228,6 +245,7 @@ FORM = (
     "key_from_subject",
     "compact_enabled",
     "compression",
+    "durability",
     "sync_policy",
     "min_isr",
     "auto_pause_time",

@@ -170,6 +170,7 @@ OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "streams.replication.factor.cap": ("1", lambda c: c.streams.replication_factor_cap, 1),
     "streams.max.partitions": ("7", lambda c: c.streams.max_partitions, 7),
     "streams.read.cache.max.bytes": ("0", lambda c: c.streams.read_cache_max_bytes, 0),
+    "streams.durability": ("replicated", lambda c: c.streams.durability, "replicated"),
     "streams.sync.policy": ("interval", lambda c: c.streams.sync_policy, "interval"),
     "streams.sync.interval": ("10ms", lambda c: c.streams.sync_interval, 10**7),
     "streams.sync.bytes": ("1024", lambda c: c.streams.sync_bytes, 1024),

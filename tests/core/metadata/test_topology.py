@@ -236,7 +236,8 @@ def test_open_upgrade_stores_only_what_earlier_releases_know():
 def test_partition_is_at_risk_if_too_few_replicas_would_remain_to_commit(names, replicas, min_isr, cause):
     cluster = Cluster(names)
     cluster.create(replicas, min_isr=min_isr)
-    assert cluster.risks() == ({cause: [0]} if cause else {})
+    single = {"one_replica": [0]} if len(replicas.split()) == 1 else {}
+    assert cluster.risks() == single | ({cause: [0]} if cause else {})
 
 
 @pytest.mark.parametrize(

@@ -136,17 +136,17 @@ class ApiServicer(PublishServicer):
             self._controller.state.check_name_is_free(input_message.name)  # an existing stream needs no room
             raise rpc_error(Reason.RESOURCE_EXHAUSTED, lack)
         subject, *more_subjects = subjects_of_request(input_message)
-        replicas = input_message.replicationFactor
-        if cap := self._config.streams.replication_factor_cap:
-            replicas = min(replicas, cap)
+        settings = settings_of_request(input_message)
+        cap = self._config.streams.replication_factor_cap
         stream = await self._controller.catalog.create_stream(
             name=input_message.name,
             subject=subject,
             more_subjects=more_subjects,
             group=input_message.group,
-            replication_factor=replicas,
+            replication_factor=input_message.replicationFactor,
             partitions=input_message.partitions,
-            settings=settings_of_request(input_message),
+            settings=settings,
+            replication_cap=cap,
         )
         if with_comma := [subject for subject in stream.subjects if "," in subject]:
             logger.warning(
@@ -156,9 +156,11 @@ class ApiServicer(PublishServicer):
             )
         warnings = warn_about_overlap(self._streams, stream) + warn_about_retention(self._config, stream)
         warnings += warn_about_replicas(self._controller.state, stream)
+        if not cap:
+            warnings += self._controller.catalog.durability_warnings(stream, settings)
         with trio.move_on_after(LEADER_TIMEOUT):
             warnings += await self._readiness.wait(stream)
-        return api_pb2.CreateStreamResponse(warnings=warnings)
+        return api_pb2.CreateStreamResponse(warnings=warnings, replicated=stream.settings.is_replicated)
 
     async def DeleteStream(
         self, input_message: api_pb2.DeleteStreamRequest, request: RpcRequest

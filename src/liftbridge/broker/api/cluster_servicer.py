@@ -195,9 +195,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def BeginRestore(
         self, input_message: cluster_pb2.BeginRestoreRequest, request: RpcRequest
     ) -> cluster_pb2.BeginRestoreResponse:
-        name, replicas = await self._restoring.begin(input_message.definition, input_message.restore_id)
-        warnings = self._overlap_warnings(name)
-        return cluster_pb2.BeginRestoreResponse(replication_factor=replicas, warnings=warnings)
+        return await self._restoring.begin(input_message.definition, input_message.restore_id)
 
     @forwarded
     async def RestoreMessages(

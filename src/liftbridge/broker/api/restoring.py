@@ -33,6 +33,7 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.api.partition_offsets import Describe
+from liftbridge.broker.api.stream_admin import warn_about_overlap
 from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
@@ -190,8 +191,8 @@ class RestoreHandler:
     def _replicas(self, definition: api_pb2.CreateStreamRequest) -> int:
         return min(definition.replicationFactor, max(1, len(self._controller.catalog.serving_brokers)))
 
-    async def begin(self, definition: bytes, restore_id: bytes = b"") -> tuple[str, int]:
-        """Create an empty, read-only stream for a restore. Returns its name and its replication factor.
+    async def begin(self, definition: bytes, restore_id: bytes = b"") -> cluster_pb2.BeginRestoreResponse:
+        """Create an empty, read-only stream for a restore.
 
         The stream replaces one of the same name whose restore is unfinished. Old clients send no
         `restore_id`; their streams replace no other stream and are never replaced. Raises MetadataError.
@@ -200,6 +201,12 @@ class RestoreHandler:
             request = api_pb2.CreateStreamRequest.FromString(definition)
         except DecodeError as error:
             raise invalid(f"the definition of the stream is not a CreateStreamRequest: {error}") from error
+        stream = await self._create_empty(request, restore_id)
+        warnings = warn_about_overlap(self._streams, stream)
+        warnings += self._controller.catalog.durability_warnings(stream, settings_of_request(request))
+        return cluster_pb2.BeginRestoreResponse(replication_factor=stream.replication_factor, warnings=warnings)
+
+    async def _create_empty(self, request: api_pb2.CreateStreamRequest, restore_id: bytes) -> StreamRecord:
         self._check(request)
         ids = stream_ids(restore_id)
         await self._controller.refresh()
@@ -207,7 +214,7 @@ class RestoreHandler:
         existing = self._controller.state.streams.get(request.name)
         if existing is not None and restore_id and is_unfinished(existing):
             if existing.stream_id in ids:
-                return request.name, replicas  # the client retries because the response was lost
+                return existing  # the client retries because the response was lost
             _logger.info("stream %s, whose restore has not ended, is replaced", shown(request.name))
             await self._delete(existing)
         subjects = subjects_of_request(request)
@@ -224,7 +231,7 @@ class RestoreHandler:
                 is_copy=True,
             )
             if await self._close_while_empty(stream, replaceable=bool(restore_id)):
-                return request.name, replicas
+                return stream
             await self._delete(stream)
         raise MetadataError(
             Reason.FAILED_PRECONDITION,

@@ -33,14 +33,15 @@ from liftbridge.broker.partitions.reading.key_reads import start_of_append
 from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.streams import ReplicaManager
-from liftbridge.broker.queues.dead_letters import extend_retention
+from liftbridge.broker.queues.dead_letters import extend_retention, follow_durability
 from liftbridge.broker.requests import TEXT, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.core.metadata import durability
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.pausing import chosen_partitions
-from liftbridge.core.metadata.placement_risks import is_unreplicated_store
+from liftbridge.core.metadata.placement_risks import has_single_copy
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_changes import edited
 from liftbridge.core.metadata.stream_operations import (
@@ -119,7 +120,7 @@ def _warn_about_inherited_limits(stream: StreamRecord, log: LogOptions) -> list[
 def warn_about_replicas(state: ClusterState, stream: StreamRecord) -> list[str]:
     """Return a warning if a keyed stream has one replica, although the cluster has several servers."""
     servers = sum(broker.state is not BrokerState.REMOVED for broker in state.brokers.values())
-    if servers < 2 or not is_unreplicated_store(stream):
+    if servers < 2 or not (stream.settings.is_keyed and has_single_copy(stream)):
         return []
     return [
         f"keyed stream {stream.name!r} has one replica, and will not survive the loss of a server; "
@@ -172,6 +173,7 @@ class StreamAdmin:
         def operation(state: ClusterState) -> EditStreamOperation:
             stream = state.stream(request.stream)
             check_edit_stream(stream, settings, reset, added, removed)
+            durability.check_edit(stream, settings)
             after = edited(stream.settings, settings, reset)
             check_more_subjects(added, after, self._controller.namespace)
             guarantees = self._controller.guarantees_of(after)
@@ -186,6 +188,7 @@ class StreamAdmin:
         # A stream that becomes keyed loses its default age limit.
         if settings.keyed or any(name.startswith("retention_") for name in (*settings.given(), *reset)):
             await extend_retention(self._config, self._controller, stream.name, edited=True)
+        await follow_durability(self._controller, stream.name, {*settings.given(), *reset})
         changes_subscriptions = (
             added or removed or settings.nats_zero_suffix is not None or settings.uses_private_subjects
         )

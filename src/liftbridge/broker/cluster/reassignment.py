@@ -1,5 +1,6 @@
 """Moves replicas between brokers: away from brokers that are being removed, towards an even distribution, and
-to the replication factor of the internal streams, and of all streams after a recovery of the cluster.
+to the replication factor of the internal streams, of replicated streams, of dead letters, and of all streams
+after a recovery of the cluster.
 
 Only a few replicas move at a time. The metadata alone determines the next moves (`core/metadata/moves.py`),
 so a new controller continues where the last one stopped. The controller computes them in a thread after each
@@ -29,6 +30,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.broker_operations import UnregisterBrokerOperation
+from liftbridge.core.metadata.durability import missing_replicas
 from liftbridge.core.metadata.moves import may_need_moves, next_moves
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
@@ -100,7 +102,7 @@ class ReplicaReassigner:
 
     async def _next(self) -> Operation | None:
         state = self._controller.state
-        factors = {name: each.wanted_replicas for name, each in state.streams.items() if each.wanted_replicas}
+        factors = missing_replicas(state.streams)
         factors.update(self._own)
         self._keeping = []
         if not may_need_moves(state, factors):

@@ -86,6 +86,10 @@ class StreamsConfig:
     replication_factor_cap: int = _option(values.integer(0, INT32_MAX, "; 0 means no cap"), 0)
     """† For tests and development: a new stream that requests more replicas gets this many instead of an
     error. 0 means no cap."""
+    durability: str = _default("durability", "standard")
+    """† With `replicated`, new streams get at least three replicas and a minimum ISR of 2, and their `LEADER`
+    acks wait for the commit, whatever the client asks for. A stream opts out with its own setting `standard`.
+    Existing streams do not change. Set it on all servers of a cluster of three or more."""
     read_cache_max_bytes: int = _option(values.size(), 64 << 20)
     """† Memory for the cache through which a partition's subscribers share reads. 0 disables it."""
     segment_max_bytes: int = _default("segment_max_bytes", 268_435_456)

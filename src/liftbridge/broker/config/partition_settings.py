@@ -11,6 +11,7 @@ from liftbridge.core.metadata.model import DurabilitySettings, StreamRecord, Str
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, records_requests
 from liftbridge.log import LogOptions
 from liftbridge.log.options import MAX_SEGMENT_BYTES
+from liftbridge.protocol.stream_settings import STANDARD
 from liftbridge.util.quantities import INT64_MAX, MILLISECOND, SECOND
 
 
@@ -96,7 +97,7 @@ def stored_defaults(server: StreamsConfig) -> StreamSettings:
     For `nats_plain` and `nats_copies`, which are stored only by a reset, see `plain_subjects.py`.
     """
     window = server.dedup_window // MILLISECOND
-    return StreamSettings(dedup_window_ms=window, nats_plain=False, nats_copies=True, nats_zero_suffix=True)
+    return StreamSettings(dedup_window_ms=window, nats_plain=False, nats_copies=True, nats_zero_suffix=True, durability=server.durability)
 
 
 def _own(server: StreamsConfig, own: StreamSettings) -> Collection[str]:
@@ -132,6 +133,7 @@ def in_effect(stream: StreamRecord, settings: PartitionSettings) -> StreamSettin
         key_from_subject=stream.settings.key_from_subject or 0,
         compression=log.compression,
         sync_policy=settings.sync_policy,
+        durability=stream.settings.durability or STANDARD,
     )
 
 

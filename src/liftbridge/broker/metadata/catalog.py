@@ -16,7 +16,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 
 from liftbridge.broker.metadata.state_machine import Decide
+from liftbridge.core.metadata import durability
 from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.features import check_usable
 from liftbridge.core.metadata.model import DurabilitySettings, MirrorRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation, DeleteStreamOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement, place
@@ -28,7 +30,9 @@ from liftbridge.core.metadata.validation import (
     resolve_replication_factor,
 )
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.names import RESERVED_NAMES
 from liftbridge.protocol.reasons import Reason
+from liftbridge.protocol.stream_settings import REPLICATED
 
 
 @dataclass(frozen=True)
@@ -98,12 +102,14 @@ class StreamCatalog:
         more_subjects: Sequence[str] = (),
         mirror: MirrorRecord | None = None,
         is_copy: bool = False,
+        replication_cap: int = 0,
     ) -> StreamRecord:
         """Create a stream for a client.
 
         `stream_id` is a UUID that no stream has had, or None for a random one. `mirror` makes the stream a
-        mirror. The other arguments are the fields of CreateStreamRequest, 0 or empty if unset. Raises
-        MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, ALREADY_EXISTS, INTERNAL.
+        mirror. `replication_cap` is `streams.replication.factor.cap`. The other arguments are the fields of
+        CreateStreamRequest, 0 or empty if unset. Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION,
+        ALREADY_EXISTS, INTERNAL.
         """
         settings = settings or StreamSettings()
         partitions = self.check_creation(
@@ -115,7 +121,12 @@ class StreamCatalog:
             is_copy=is_copy,
         )
 
+        if replication_cap:
+            replication_factor = min(replication_factor, replication_cap)
+
         def creation(state: ClusterState) -> CreateStreamOperation:
+            if not (is_copy or replication_cap):
+                self._check_durability(state, name, subject, settings)
             operation = self.build_creation(
                 state,
                 name=name,
@@ -128,7 +139,7 @@ class StreamCatalog:
                 more_subjects=more_subjects,
             )
             operation = replace(operation, mirror=mirror)
-            defaults = replace(self._config.stream_defaults, nats_copies=None)
+            defaults = replace(self._config.stream_defaults, nats_copies=None, durability=None)
             if partitions == 1 or is_copy:
                 defaults = replace(defaults, nats_zero_suffix=None)
             for setting, value in defaults.given().items():
@@ -138,6 +149,28 @@ class StreamCatalog:
             return operation
 
         return _stream(await self._change(creation))
+
+    def _durability(self, name: str, subject: str, settings: StreamSettings) -> str | None:
+        source = durability.source_of_dead_letters(self._state.streams, name, subject)
+        default = self._config.stream_defaults.durability
+        return durability.chosen_durability(settings.durability, default, source)
+
+    def _check_durability(self, state: ClusterState, name: str, subject: str, settings: StreamSettings) -> None:
+        """Refuse a client's new stream if the cluster cannot make it as durable as it has to be."""
+        if self._durability(name, subject, settings) != REPLICATED:
+            return
+        state.check_name_is_free(name)  # programs repeat the creation at every start
+        if settings.is_replicated:
+            feature = "the durability `replicated`"
+            check_usable(durability.DURABILITY_LEVEL, state.usable_level, state.brokers.values(), feature)
+        if durability.source_of_dead_letters(state.streams, name, subject) is None:
+            members = [each for each in state.brokers.values() if each.state is not BrokerState.REMOVED]
+            staying = sum(not each.removing for each in members)
+            durability.check_servers(name, max(1, staying), len(self.serving_brokers))
+
+    def durability_warnings(self, stream: StreamRecord, requested: StreamSettings) -> list[str]:
+        """Return warnings if a new stream is less durable than its creator or this server has asked for."""
+        return list(durability.shortfalls(stream, self._durability(stream.name, stream.subject, requested)))
 
     def check_creation(
         self,
@@ -182,9 +215,18 @@ class StreamCatalog:
     ) -> CreateStreamOperation:
         """Return the operation that creates a stream, with its partitions placed on available brokers.
 
+        Every new stream gets its durability here.
+
         The arguments are those of `create_stream`, which has checked them. Raises MetadataError:
         ALREADY_EXISTS, and the errors of `place_partitions`.
         """
+        settings = replace(settings, durability=self._durability(name, subject, settings))
+        guarantees = durability.guarantees_for(settings, self._config.guarantees_of(settings))
+        if settings.is_replicated and name not in RESERVED_NAMES:  # those have their own replication factors
+            replication_factor = durability.replicas_at_creation(replication_factor, len(self.serving_brokers))
+        if state.usable_level < durability.DURABILITY_LEVEL:
+            # Older servers would drop the setting, but they keep the replicas and the minimum ISR.
+            settings = replace(settings, durability=None)
         # Programs repeat the creation at every start, and must get the same answer while a broker is down or
         # drained. As in the original API, only an impossible replication factor is reported before the name.
         members = sum(broker.state is not BrokerState.REMOVED for broker in state.brokers.values())
@@ -198,7 +240,7 @@ class StreamCatalog:
             creation_ns=self._config.clock(),
             settings=settings,
             partitions=self.place_partitions(state, partitions, replication_factor),
-            guarantees=self._config.guarantees_of(settings),
+            guarantees=guarantees,
             more_subjects=tuple(more_subjects),
         )
 

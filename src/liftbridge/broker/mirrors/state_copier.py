@@ -326,6 +326,7 @@ class MirrorStateCopier:
         """Store the settings and the sync state in the metadata, if they changed or a periodic save is
         due."""
         stream = self._stream()
+        settings = replace(settings, durability=None)  # not followed, and older servers cannot decode it
         before = self._target.mirror().followed
         state_ns = self._target.progress.state_ns
         is_due = trio.current_time() >= self._store_at or not followed.state_ns

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncGenerator, Container, Sequence
+from collections.abc import AsyncGenerator, Collection, Container, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from itertools import zip_longest
@@ -30,6 +30,7 @@ from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.queues.leaders import PartitionLeaderClient, append, committed, or_status, scan
 from liftbridge.broker.requests import PeerRequest
+from liftbridge.core.metadata.durability import dead_letters_of
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings, is_unfinished
 from liftbridge.core.metadata.operations import CreateStreamOperation
 from liftbridge.core.metadata.state import ClusterState
@@ -47,6 +48,8 @@ from liftbridge.protocol.reasons import Reason
 LETTERS = PeerRequest("queues.letters", pb.LettersRequest, or_status(pb.LettersAnswer))
 # The size limit for the dead letters in one request or response. A single dead letter may exceed it.
 MAX_BYTES = 1 << 20
+# Edits of these settings of a stream also apply to its dead letters.
+_DURABILITY_SETTINGS = ("durability", "min_isr", "sync_policy")
 
 logger = logging.getLogger("liftbridge.queues")
 
@@ -128,6 +131,25 @@ async def extend_retention(
         logger.info("stream %s now keeps dead letters as long as their jobs", name + DEAD_LETTER_SUFFIX)
 
 
+async def follow_durability(controller: MetadataController, name: str, edited: Collection[str]) -> None:
+    """Pass the `edited` settings of a stream that make it durable on to its dead letters.
+
+    Raises MetadataError.
+    """
+
+    def edit(state: ClusterState) -> EditStreamOperation | None:
+        of = state.streams.get(name)
+        dead = dead_letters_of(state.streams, name)
+        if of is None or dead is None or is_unfinished(dead):
+            return None
+        values = {each: getattr(of.settings, each) for each in _DURABILITY_SETTINGS if each in edited}
+        reset = tuple(each for each, value in values.items() if value is None)
+        return EditStreamOperation(dead.name, dead.stream_id, StreamSettings(**values), reset, of.guarantees)
+
+    if any(each in edited for each in _DURABILITY_SETTINGS) and edit(controller.state) is not None:
+        await controller.change(edit)
+
+
 class DeadLetterStore:
     """Access to the dead-letter streams of all queues. Methods raise RpcFailedError and MetadataError."""
 
@@ -146,10 +168,12 @@ class DeadLetterStore:
         return self._leaders.state.streams.get(of.name + DEAD_LETTER_SUFFIX)
 
     async def create_stream(self, of: StreamRecord) -> StreamRecord:
-        """Return the dead-letter stream of a stream, creating it with the same durability if necessary."""
+        """Return the dead-letter stream of a stream, creating it with the same durability if necessary.
+
+        Dead letters do not wait for servers that are down. The controller adds the missing replicas later.
+        """
         controller = self._leaders.controller
         name = of.name + DEAD_LETTER_SUFFIX
-        target_replicas = max(len(of.partitions[0].target), of.wanted_replicas)
 
         def creation(state: ClusterState) -> CreateStreamOperation:
             inheriting = replace(of, settings=StreamSettings())
@@ -157,7 +181,7 @@ class DeadLetterStore:
                 state,
                 name=name,
                 subject=dead_letter_subject(controller.namespace, of.stream_id),
-                replication_factor=min(target_replicas, len(controller.catalog.serving_brokers) or 1),
+                replication_factor=min(of.replication_factor, len(controller.catalog.serving_brokers) or 1),
                 partitions=1,
                 settings=StreamSettings(
                     compact_enabled=False,
@@ -170,17 +194,9 @@ class DeadLetterStore:
                 ),
             )
 
-        created = name not in controller.state.streams and await controller.catalog.create_if_missing(
-            name, creation
-        )
-        stream = controller.state.stream(name)
-        if created and (replicas := len(stream.partitions[0].target)) < target_replicas:
-            logger.warning(
-                "stream %s has %d replicas instead of %d, because dead letters do not wait for servers that "
-                "are down; when all are up, run `liftbridge cluster replicas %s %d`",
-                *(name, replicas, target_replicas, name, target_replicas),
-            )
-        return stream
+        if name not in controller.state.streams:
+            await controller.catalog.create_if_missing(name, creation)
+        return controller.state.stream(name)
 
     async def find(
         self,

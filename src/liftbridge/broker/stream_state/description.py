@@ -31,7 +31,7 @@ from liftbridge.protocol.stream_settings import FIELDS
 _DERIVED = frozenset({"cleaner_interval_ms", "segment_max_bytes", "segment_max_age_ms"})
 _RETENTION = frozenset({"retention_max_bytes", "retention_max_messages", "retention_max_age_ms"})
 # If a restore or copy overrides these settings of a stream, they also apply to its dead-letter stream.
-_INHERITED = _RETENTION | {"encryption", "compression", "sync_policy", "min_isr"}
+_INHERITED = _RETENTION | {"encryption", "compression", "sync_policy", "min_isr", "durability"}
 
 InEffect = Callable[[StreamSettings], StreamSettings]
 """A function that maps a stream's explicit settings to its effective settings in the target cluster."""
@@ -86,6 +86,8 @@ def carried_settings(
     # Copy `encryption` only if it is on, so that a target that encrypts by default also encrypts this copy.
     if target_settings.pop("encryption", False):
         settings = replace(settings, encryption=True)
+    # The definition has the durability if the stream has chosen one. Otherwise the target's default applies.
+    target_settings.pop("durability", None)
     primary = {name: value for name, value in target_settings.items() if name not in _DERIVED}
     if in_target is None:
         # The target may run an older version that rejects newer settings even when they are off, so omit

@@ -147,7 +147,8 @@ def _add_create(create: argparse.ArgumentParser) -> None:
         type=integer(-1),
         default=1,
         metavar="N",
-        help="replicas of each partition, or -1 for one on every server (default: 1)",
+        help="replicas of each partition, or -1 for one on every server (default: 1, or 3 with the "
+        "durability replicated)",
     )
     create.add_argument("--group", default="", help="load-balance group (NATS queue group)")
     create.add_argument(

@@ -59,6 +59,7 @@ class StreamSettings:
     keyed: bool | None = None
     key_from_subject: int | None = None
     nats_copies: bool | None = None
+    durability: str | None = None
 
     def overrides(self) -> dict[str, Any]:
         """Return the stream's own settings, as arguments for `create_stream` and `edit_stream`."""
@@ -210,6 +211,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
         nats_copies: bool | None = None,
         nats_zero_suffix: bool | None = None,
         keyed: bool | None = None,
+        durability: str | None = None,
         reset: Collection[str] = (),
         add_subjects: str | Sequence[str] = (),
         remove_subjects: str | Sequence[str] = (),
@@ -222,6 +224,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
 
         Args:
             keyed: True makes the stream keyed, if every stored key is in its partition. This is permanent.
+            durability: `"replicated"` needs a stream that has three replicas already.
             reset: The names of settings that should follow the server's configuration again.
             add_subjects: Additional NATS subjects to record. They are being recorded when this
                 method returns.

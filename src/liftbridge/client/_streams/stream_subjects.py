@@ -16,6 +16,7 @@ from liftbridge.proto import api_pb2, cluster_pb2
 
 _ONLY_ONE = "this server knows only streams with one subject"
 NO_KEYED_STREAMS = "this server does not know keyed streams, which need version 0.5"
+NO_DURABILITY = "this server does not know the setting durability, which needs version 0.9"
 
 
 def subjects_of(given: str | Sequence[str]) -> list[str]:
@@ -43,7 +44,7 @@ def several_subjects(request: api_pb2.CreateStreamRequest) -> Iterator[None]:
 
 @contextmanager
 def edit_of_subjects(request: cluster_pb2.EditStreamRequest) -> Iterator[None]:
-    """Raise UnsupportedError if the server cannot edit subjects, or make a stream keyed.
+    """Raise UnsupportedError if the server cannot edit subjects or the durability, or make a stream keyed.
 
     Such a server ignores those fields, and rejects the request because it has nothing to change.
     """
@@ -54,6 +55,8 @@ def edit_of_subjects(request: cluster_pb2.EditStreamRequest) -> Iterator[None]:
             raise UnsupportedError.of(Reason.UNIMPLEMENTED, _ONLY_ONE) from error
         if request.settings.keyed and error.reason == Reason.NOTHING_TO_CHANGE:
             raise UnsupportedError.of(Reason.UNIMPLEMENTED, NO_KEYED_STREAMS) from error
+        if request.settings.durability and error.reason == Reason.NOTHING_TO_CHANGE:
+            raise UnsupportedError.of(Reason.UNIMPLEMENTED, NO_DURABILITY) from error
         raise
 
 
@@ -63,6 +66,8 @@ def check_edited(request: cluster_pb2.EditStreamRequest, response: cluster_pb2.E
         raise UnsupportedError.of(Reason.UNIMPLEMENTED, f"{_ONLY_ONE}; it has changed only the settings")
     if request.settings.keyed and not response.settings.keyed:
         raise UnsupportedError.of(Reason.UNIMPLEMENTED, f"{NO_KEYED_STREAMS}; it has made the other changes")
+    if request.settings.durability and not response.settings.durability:
+        raise UnsupportedError.of(Reason.UNIMPLEMENTED, f"{NO_DURABILITY}; it has made the other changes")
 
 
 def log_warnings(

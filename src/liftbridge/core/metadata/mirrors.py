@@ -8,6 +8,7 @@ Invariants:
 - All partitions of a mirror are readonly, and only a promotion changes that.
 - A mirror that has stopped never copies again, and neither does a partition that has diverged.
 - A setting that is overridden on the mirror is not copied from the source until the override is reset.
+- The durability is copied only at creation. Like the replicas, it is a matter of the mirror's own cluster.
 - A promotion begins a new leader epoch in each partition. No epoch has both copied and new messages.
 """
 
@@ -110,6 +111,7 @@ def edit_for(stream: StreamRecord, operation: SyncMirrorSettingsOperation) -> Ed
         for name, setting in FIELDS.items()
         if name not in before.own
         and not setting.fixed
+        and name != "durability"
         and getattr(operation.settings, name) != getattr(stream.settings, name)
     }
     added = tuple(each for each in after.subjects if each not in before.subjects)

@@ -337,6 +337,11 @@ class StreamRecord:
         return max(self.wanted_replicas, *(len(partition.target) for partition in self.partitions))
 
     @property
+    def fewest_replicas(self) -> int:
+        """The smallest number of replicas of a partition, once the reassignments in progress are complete."""
+        return min(len(partition.replicas) - len(partition.removing) for partition in self.partitions)
+
+    @property
     def subjects(self) -> tuple[str, ...]:
         return (self.subject, *self.more_subjects)
 

@@ -6,7 +6,8 @@ also refused if the controller would undo it, or if a broker that is down would 
 
 The internal streams follow the size of the cluster automatically. They get more replicas when brokers join,
 up to a maximum, and fewer when a broker is removed and no other can replace it. They are created before most
-brokers have joined, so their replicas also move apart when that becomes possible.
+brokers have joined, so their replicas also move apart when that becomes possible. Other
+streams grow in the same way while they have fewer replicas than `durability.py` requires.
 
 `next_moves` carries out the request of an operator, a few replicas at a time. It keeps no state: the
 controller calls it again after each change, and a new controller continues where the previous one stopped.
@@ -23,6 +24,7 @@ from types import MappingProxyType
 from liftbridge.core.metadata.balance import ReplicaPlanner, Step
 from liftbridge.core.metadata.broker_operations import UnregisterBrokerOperation
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
+from liftbridge.core.metadata.durability import REPLICAS, check_shrinking, dead_letters_of
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.replica_operations import (
@@ -81,6 +83,8 @@ def placed_by_hand(
             check_not_balancing(state)
         if len(move.replicas) < len(partition.target):
             _check_internal(state, stream, len(move.replicas), own)
+            if stream.name not in own:
+                check_shrinking(state.streams, stream, len(move.replicas))
         if stream.name in own and _can_move_apart(state, [move.replicas]):
             raise _failed(
                 f"the servers spread the internal stream {stream.name!r} over zones and machines, and would "
@@ -94,7 +98,7 @@ def placed_by_hand(
 def resized(
     state: ClusterState, name: str, factor: int, own: Mapping[str, int] = _NO_INTERNAL_STREAMS
 ) -> list[tuple[PlannedReplicaMove, ReplicaReassignment]]:
-    """Return the moves that give each partition of a stream `factor` replicas.
+    """Return the moves that give each partition of a stream, and of its dead letters, `factor` replicas.
 
     New replicas are placed like any others. The least needed replicas are removed, but never the leader or
     the last complete replica. See `placed_by_hand` for `own` and the errors raised.
@@ -102,23 +106,34 @@ def resized(
     stream = state.stream(name)
     if factor < 1:
         raise invalid(f"a partition needs at least one replica, not {factor}")
-    _check_commits(stream, factor, f"stream {name!r}")
     _check_internal(state, stream, factor, own)
+    if name not in own and factor < max(len(partition.target) for partition in stream.partitions):
+        check_shrinking(state.streams, stream, factor)
+    _check_commits(stream, factor, f"stream {name!r}")
+    partitions = [(stream, partition) for partition in stream.partitions]
+    if (dead := dead_letters_of(state.streams, name)) is not None and _may_follow(dead, factor):
+        partitions += [(dead, partition) for partition in dead.partitions]
     layout = ReplicaPlanner(state.streams.values(), state.brokers.values())
     topology = Topology(state.brokers.values())
     planned = []
-    for partition in stream.partitions:
+    for stream, partition in partitions:
         where = stream.stream_id, partition.id
         replicas = layout.resized(where, factor, _dispensable(state, partition, topology))
         if len(replicas) < factor:
             raise invalid(
-                f"partition {partition.id} of stream {name!r} cannot have {factor} replicas: "
+                f"partition {partition.id} of stream {stream.name!r} cannot have {factor} replicas: "
                 f"only {len(replicas)} {'brokers' if len(replicas) > 1 else 'broker'} can hold a replica; "
                 f"{_more_brokers(state)}"
             )
         _check_can_end(state, stream, partition, replicas)
         planned.append(_move_and_reassignment(stream, partition, replicas))
     return [each for each in planned if each[0].replicas != each[0].before]
+
+
+def _may_follow(dead: StreamRecord, factor: int) -> bool:
+    """Whether a dead-letter stream can have `factor` replicas, or has own settings that need more."""
+    needed = max(dead.settings.min_isr or 1, REPLICAS if dead.settings.is_replicated else 1)
+    return factor >= min(needed, dead.fewest_replicas)
 
 
 def abandoned(

@@ -6,21 +6,24 @@ survives if a majority of the Raft voters remains. Replicas that are moving coun
 A cluster with fewer than two zones is checked for the loss of a machine instead. Only what is lost because
 brokers share a machine is reported then, and nothing if all of them share one.
 
-A keyed stream with one replica is reported in any cluster with several brokers, because it is usually the
-only record of its entities.
+A stream with a single copy is reported in any cluster with several brokers, and so is whatever escapes a
+server's `streams.durability: replicated`.
 
 Tests: tests/core/metadata/test_topology.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 
 from liftbridge.core.metadata.brokers import RegisteredBroker
+from liftbridge.core.metadata.durability import source_of_dead_letters
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.topology import FailureDomains, Topology
+from liftbridge.protocol.names import RESERVED_NAMES
+from liftbridge.protocol.stream_settings import REPLICATED
 from liftbridge.util.formatting import counted
 
 
@@ -38,12 +41,12 @@ def placement_risks(
     streams: Collection[StreamRecord], members: Collection[RegisteredBroker], voters: Collection[str]
 ) -> Iterator[PlacementRisk]:
     """Yield the risks of a cluster, given its current brokers and the ids of those that vote."""
-    if len(members) > 1 and (lone := [each for each in streams if is_unreplicated_store(each)]):
+    if len(members) > 1 and (lone := [each for each in streams if has_single_copy(each)]):
         yield PlacementRisk(
             "one_replica",
-            f"{counted(len(lone), 'keyed stream')} with one replica would not survive the loss of a server",
+            f"{counted(len(lone), 'stream')} with one replica would not survive the loss of a server",
             f"run `liftbridge cluster replicas STREAM {min(len(members), 3)}`",
-            [(each.name, partition.id) for each in lone for partition in each.partitions],
+            [(each.name, partition.id) for each in lone for partition in each.partitions if len(partition.target) == 1],
         )
     topology = Topology(members)
     zones = {each.zone for each in members}
@@ -74,9 +77,40 @@ def placement_risks(
         yield PlacementRisk(cause, reason, remedies[cause], partitions)
 
 
-def is_unreplicated_store(stream: StreamRecord) -> bool:
-    """Return whether a stream is keyed, and only one server has each of its messages."""
-    return stream.settings.is_keyed and stream.mirror is None and stream.replication_factor == 1
+def has_single_copy(stream: StreamRecord) -> bool:
+    """Return whether only one server has some of a stream's messages.
+
+    The source of a mirror has another copy, and the servers choose the replicas of internal streams.
+    """
+    return stream.fewest_replicas == 1 and stream.mirror is None and stream.name not in RESERVED_NAMES
+
+
+def durability_risks(
+    streams: Mapping[str, StreamRecord], defaults: Mapping[str, str]
+) -> Iterator[PlacementRisk]:
+    """Yield what is not replicated although a server requires it, given each one's `streams.durability`."""
+    if REPLICATED not in defaults.values():
+        return
+    if others := sorted(server for server, default in defaults.items() if default != REPLICATED):
+        yield PlacementRisk(
+            "durability_differs",
+            f"streams that are created through {', '.join(others)} do not get the durability `replicated`",
+            "set streams.durability on every server",
+        )
+    undecided = [
+        each
+        for each in streams.values()
+        if each.settings.durability is None
+        and each.name not in RESERVED_NAMES
+        and source_of_dead_letters(streams, each.name, each.subject) is None
+    ]
+    if undecided:
+        yield PlacementRisk(
+            "not_replicated",
+            f"streams.durability does not cover {counted(len(undecided), 'stream')} created without it",
+            "run `liftbridge stream edit STREAM --durability replicated`, or opt out with `standard`",
+            [(each.name, partition.id) for each in undecided for partition in each.partitions],
+        )
 
 
 def _exposed(

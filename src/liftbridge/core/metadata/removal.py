@@ -14,10 +14,11 @@ report more.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
+from liftbridge.core.metadata.durability import REPLICAS
 from liftbridge.core.metadata.elections import is_recoverable
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.validation import RESERVED_NAMES
@@ -58,7 +59,7 @@ def hindrance(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegis
     return ". Also, ".join(filter(None, reasons)) or _lack_of_followers(broker, streams, brokers)
 
 
-def lack_of_brokers(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> str:
+def lack_of_brokers(broker: str, streams: Collection[StreamRecord], brokers: BrokerRegistry) -> str:
     """Return an error text if the remaining brokers are too few for some stream's replicas, else ""."""
     members = [each for each in brokers.by_id.values() if each.state is not BrokerState.REMOVED]
     # Check only that the brokers support `SHRINKING_LEVEL`. The proposer makes sure that the level is also in
@@ -86,7 +87,9 @@ def lack_of_brokers(broker: str, streams: Iterable[StreamRecord], brokers: Broke
             "clustering.min.insync.replicas"
         )
     elif possible:
-        remedies.append(f"lower the replica count with `liftbridge cluster replicas {name} {possible}`")
+        is_kept = possible < REPLICAS and any(each.name == name and each.settings.is_replicated for each in streams)
+        opt_out = f"`liftbridge stream edit {name} --durability standard` and " if is_kept else ""
+        remedies.append(f"lower the replica count with {opt_out}`liftbridge cluster replicas {name} {possible}`")
     return (
         f"partition {partition.id} of stream {name!r} has {len(partition.target)} replicas, and without "
         f"this broker there are too few brokers for them{others}; {', or '.join(remedies)}"

@@ -38,6 +38,7 @@ from liftbridge.core.metadata.broker_operations import (
     SetMaintenanceFlagOperation,
 )
 from liftbridge.core.metadata.brokers import BrokerRegistry, RegisteredBroker
+from liftbridge.core.metadata.durability import guarantees_for
 from liftbridge.core.metadata.features import (
     COMPARISON_LEVEL,
     EXPLICIT_UPGRADE_LEVEL,
@@ -503,6 +504,7 @@ class ClusterState:
         return stream
 
     def _created(self, index: int, operation: CreateStreamOperation) -> StreamRecord:
+        guarantees = guarantees_for(operation.settings, operation.guarantees)
         stream = StreamRecord(
             name=operation.name,
             subject=operation.subject,
@@ -511,8 +513,8 @@ class ClusterState:
             stream_id=operation.stream_id,
             creation_ns=operation.creation_ns,
             settings=operation.settings,
-            partitions=self._placed(index, operation.partitions, 0, operation.guarantees),
-            guarantees=operation.guarantees,
+            partitions=self._placed(index, operation.partitions, 0, guarantees),
+            guarantees=guarantees,
             after_deletion=self._deletions.get(operation.name, 0),
         )
         return stream if operation.mirror is None else mirrors.created(stream, operation.mirror)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from liftbridge.core.metadata.deletions import with_agreement
+from liftbridge.core.metadata.durability import guarantees_for
 from liftbridge.core.metadata.elections import set_isr
 from liftbridge.core.metadata.erasures import check_give_up, check_room, with_erased, with_given_up
 from liftbridge.core.metadata.groups import check_ids
@@ -106,10 +107,11 @@ def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> Str
         if not operation.lifts:
             return replace(stream, key_fence=stream.key_fence or index)
         return replace(stream, key_fence=0) if stream.key_fence == operation.lifts else stream
-    guarantees = _guarantees(stream.guarantees, operation)
+    settings = edited(stream.settings, operation.settings, operation.reset)
+    guarantees = guarantees_for(settings, _guarantees(stream, operation))
     return replace(
         stream,
-        settings=edited(stream.settings, operation.settings, operation.reset),
+        settings=settings,
         more_subjects=edited_subjects(stream, operation.add_subjects, operation.remove_subjects)[1:],
         guarantees=guarantees,
         partitions=tuple(_with_guarantees(index, partition, guarantees) for partition in stream.partitions),
@@ -134,7 +136,7 @@ def edited(settings: StreamSettings, changes: StreamSettings, reset: tuple[str, 
     return replace(settings, **{**changes.given(), **dict.fromkeys(reset)})
 
 
-def _guarantees(before: DurabilitySettings, operation: EditStreamOperation) -> DurabilitySettings:
+def _guarantees(stream: StreamRecord, operation: EditStreamOperation) -> DurabilitySettings:
     """Return the stream's durability settings after an edit.
 
     Only the values that this edit changes are taken from `operation.guarantees`. The other values there may
@@ -144,9 +146,11 @@ def _guarantees(before: DurabilitySettings, operation: EditStreamOperation) -> D
     def edits(name: str) -> bool:
         return name in operation.reset or getattr(operation.settings, name) is not None
 
+    before = stream.guarantees
+    opts_out = stream.settings.is_replicated and edits("durability") and not operation.settings.is_replicated
     return replace(
         before,
-        min_isr=operation.guarantees.min_isr if edits("min_isr") else before.min_isr,
+        min_isr=operation.guarantees.min_isr if edits("min_isr") or opts_out else before.min_isr,
         synced=operation.guarantees.synced if edits("sync_policy") else before.synced,
     )
 

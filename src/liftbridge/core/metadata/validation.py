@@ -188,7 +188,7 @@ def check_edit_stream(
     for subject in stream.subjects:
         if subject not in removed:
             _check_nats_acks(subject, settings)
-    fewest = min(len(partition.target) for partition in stream.partitions)
+    fewest = stream.fewest_replicas
     if (settings.min_isr or 0) > fewest:
         raise invalid(
             f"minIsr {settings.min_isr} is more than the {fewest} replicas of stream {stream.name!r}, so no "

@@ -44,6 +44,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef size_t max_message_bytes
     cdef uint32_t batch_max_messages
     cdef public bint check_offsets
+    cdef public bint commits_before_acks
     cdef public bint readonly
     cdef readonly ReceiveCounters counts
     cdef readonly uint64_t messages_undecodable  # refused because the subject or reply is not UTF-8

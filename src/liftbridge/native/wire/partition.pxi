@@ -65,6 +65,8 @@ cdef class PartitionSink(SubscriptionSink):
     If a JetStream publisher expects another stream, `is_answered_by` is called with that stream's name and the subject.
     If it returns True, that stream sends the ack, and this one stores the message without conditions or an ack.
 
+    With `commits_before_acks`, the policy LEADER is treated as ALL. The ack still names the publisher's policy.
+
     While `readonly`, every message is refused. `refusal` says why the partition stores nothing, and negative acks
     contain it.
 
@@ -422,9 +424,9 @@ cdef class PartitionSink(SubscriptionSink):
         self.add_records(message)
         message.subject = subject  # for its ack
         message.subject_length = length
-        if message.envelope.policy == POLICY_LEADER:
+        if message.envelope.policy == POLICY_LEADER and not self.commits_before_acks:
             self.push_ack(self.leader_acks, message, message.offset, False, NULL)
-        elif message.envelope.policy == POLICY_ALL:
+        elif message.envelope.policy in (POLICY_LEADER, POLICY_ALL):
             self.push_ack(self.commit_acks, message, message.offset, False, NULL)
         return self.is_full()
 

@@ -503,6 +503,7 @@ class ReplicaLog(ReplicaProgress):
         stream = self.stream
         options = self.settings.log
         sink.check_offsets = self.settings.check_offsets
+        sink.commits_before_acks = stream.settings.is_replicated
         sink.json_name = json.dumps(stream.name).encode() if self.settings.nats_acks else b""
         sink.set_keyed(
             None if self._log is None else self._log.keys,
