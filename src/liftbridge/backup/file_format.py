@@ -178,7 +178,7 @@ def _decode(content: bytes, checksum: int, codec: int) -> backup_pb2.Block | Non
         if codec == _ZSTD:
             if not 0 <= zstandard.frame_content_size(content) <= MAX_BLOCK_BYTES:
                 return None
-            content = zstandard.ZstdDecompressor().decompress(content)
+            content = zstandard.ZstdDecompressor().decompress(content, allow_extra_data=False)
         return backup_pb2.Block.FromString(content)
     except (zstandard.ZstdError, DecodeError):
         return None

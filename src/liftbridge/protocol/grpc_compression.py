@@ -1,9 +1,9 @@
 """gRPC's message compression with gzip and zstd, for the server, the client and the links between servers.
 
-A compressed message is one gzip member or one Zstandard frame. `join` puts an uncompressed head before such a
-message, and the result is two frames with zstd, which gRPC's libraries accept but `decompress` does not.
-
 Invariants:
+- A compressed message is exactly one gzip member or one Zstandard frame, because the usual decoders of
+  several languages stop after the first without an error. `join` therefore adds its head as an uncompressed
+  block within the frame, and `decompress` refuses any bytes after the end.
 - `decompress` never holds much more than `limit` bytes of output, whatever sizes the input declares.
 - The same input always gives the same output, because a dropped response is compressed a second time.
 
@@ -32,6 +32,14 @@ _STORED_BLOCK = struct.Struct("<xHH")  # a deflate block that is not the last: i
 _MAX_STORED_BYTES = 0xFFFF
 _MAX_ZSTD_WINDOW = 8 * 1024 * 1024  # what RFC 8878 asks decoders to support, and encoders not to exceed
 _ZSTD_BLOCK_BYTES = 128 * 1024
+# The header of a frame that is its own window (RFC 8878, section 3.1.1.1): the magic number, a descriptor for
+# a single segment without a checksum, and the size of the content.
+_ZSTD_SEGMENT_HEADER = struct.Struct("<4sBL")
+_ZSTD_SEGMENT_DESCRIPTOR = 0xA0
+# The same with a window descriptor before the size, for content that is larger than the window.
+_ZSTD_WINDOW_HEADER = struct.Struct("<4sBBL")
+_ZSTD_WINDOW_DESCRIPTOR = 0x80
+_ZSTD_SINGLE_SEGMENT_FLAG = 0x20
 
 
 class DecompressedTooLargeError(ValueError):
@@ -134,7 +142,21 @@ class ZstdCodec:
         return content
 
     def join(self, head: bytes, content: memoryview, compressed: memoryview) -> bytes:
-        return self.compress(head) + compressed
+        if len(head) > _ZSTD_BLOCK_BYTES:
+            return self.compress(head + content)
+        # The compressed blocks stay valid after a raw one: their matches count back from their own position,
+        # and a raw block changes neither the recent offsets nor the entropy tables.
+        magic = self._zstandard.FRAME_HEADER
+        size = len(head) + len(content)
+        if compressed[len(magic)] & _ZSTD_SINGLE_SEGMENT_FLAG:
+            header = _ZSTD_SEGMENT_HEADER.pack(magic, _ZSTD_SEGMENT_DESCRIPTOR, size)
+        else:
+            window = compressed[len(magic) + 1]
+            header = _ZSTD_WINDOW_HEADER.pack(magic, _ZSTD_WINDOW_DESCRIPTOR, window, size)
+        raw_block = (len(head) << 3).to_bytes(3, "little")  # the low bits say that it is raw and not the last
+        return b"".join(
+            (header, raw_block, head, compressed[self._zstandard.frame_header_size(compressed) :])
+        )
 
 
 CODECS: dict[str, type[MessageCodec]] = {"gzip": GzipCodec, "zstd": ZstdCodec}

@@ -51,7 +51,7 @@ def parse(data, encoding):
             assert decompressor.eof
             assert not decompressor.unused_data
         elif data[0]:
-            content = zstandard.ZstdDecompressor().decompressobj(read_across_frames=True).decompress(content)
+            content = zstandard.ZstdDecompressor().decompress(content, allow_extra_data=False)
         messages.append((data[0], content))
         data = data[end:]
     return messages
@@ -176,11 +176,49 @@ def test_small_random_and_compressed_messages_stay_as_they_are(encoding):
 
 
 @ENCODINGS
-@pytest.mark.parametrize("head", [b"", HEAD, NOISE * 14], ids=["empty", "small", "larger than a block"])
+@pytest.mark.parametrize(
+    "head",
+    [b"", HEAD, NOISE * 14, NOISE * 27],
+    ids=["empty", "small", "above a gzip block", "above a zstd block"],
+)
 @pytest.mark.parametrize("content", [b"", NOISE, TEXT], ids=["empty", "noise", "text"])
 def test_header_comes_before_the_shared_content(encoding, head, content):
     message = MessageCompressor(encoding).with_header(head, length_prefixed(content))
     assert parse(message, encoding) == [(content is TEXT, head + content)]
+
+
+@ENCODINGS
+@pytest.mark.parametrize("size", [512, 65_790, 65_792, 128 << 10, (512 << 10) - 1, 512 << 10, 3 << 20])
+@pytest.mark.parametrize(
+    "pattern", [b"\0", TEXT, MUCH_NOISE[:30_000] + TEXT * 3], ids=["zeros", "text", "mixed"]
+)
+def test_header_and_content_of_any_size_are_one_frame(encoding, size, pattern):
+    """The sizes are those at which the header of a zstd frame, its blocks or its window change."""
+    codec = CODECS[encoding]()
+    content = (pattern * (size // len(pattern) + 1))[:size]
+    compressed = codec.compress(content)
+    for head in (HEAD, MUCH_NOISE[:60_000]):
+        joined = codec.join(head, memoryview(content), memoryview(compressed))
+        assert len(joined) <= len(compressed) + len(head) + 8
+        assert parse(flagged(joined), encoding) == [(1, head + content)]
+        assert codec.decompress(joined, len(head) + size) == head + content
+        if encoding == "zstd":  # a streaming decoder has only the declared window to find matches in
+            assert (
+                zstandard.ZstdDecompressor().decompressobj(write_size=4096).decompress(joined)
+                == head + content
+            )
+
+
+@ENCODINGS
+@pytest.mark.parametrize("first", [b"", HEAD, TEXT], ids=["empty", "small", "text"])
+def test_nothing_after_the_first_frame_is_ignored(encoding, first):
+    """Version 0.8.0 sent the header of a `Consume` response as a zstd frame of its own."""
+    codec = CODECS[encoding]()
+    frames = [codec.compress(first), *([zstd_stream(first)] if encoding == "zstd" else [])]
+    for frame in frames:
+        for rest in (codec.compress(TEXT), codec.compress(b""), b"\0", b"\x50\x2a\x4d\x18" + bytes(4)):
+            with pytest.raises(ValueError, match=r"not exactly one|not valid"):
+                codec.decompress(frame + rest, 1 << 20)
 
 
 @ENCODINGS

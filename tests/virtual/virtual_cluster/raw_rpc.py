@@ -33,7 +33,7 @@ FRAME_HEADER_SIZE = 9
 NO_FORWARDING = {"liftbridge-forwarded": ""}  # a call that was forwarded is not forwarded again
 DECOMPRESS = {
     "gzip": gzip.decompress,
-    "zstd": lambda data: zstandard.ZstdDecompressor().decompressobj(read_across_frames=True).decompress(data),
+    "zstd": lambda data: zstandard.ZstdDecompressor().decompress(data, allow_extra_data=False),
 }
 METHODS = {
     method.name: method
