@@ -166,6 +166,8 @@ def test_what_the_cluster_refuses_has_its_reason(console, shared):
         ("create-stream", {"name": "\ud800"}, "Unicode"),
         ("edit-stream", {"name": "a", "reset": {"colour": "yes"}}, "colour"),
         ("purge-stream", {"name": "a", "before": "earliest"}, "neither an offset nor a time"),
+        ("purge-stream", {"name": "a", "before": "1M ago"}, "minutes or months"),
+        ("edit-stream", {"name": "a", "settings": {"retention_max_age": "3M"}}, "90d for months"),
         ("pause-stream", {"name": "a", "partitions": "all"}, "list"),
         ("drain", {"server": "a", "end": "yes"}, "true nor false"),
     ],

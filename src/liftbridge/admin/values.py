@@ -34,10 +34,10 @@ MAX_OFFSET = INT64_MAX
 TIME_FORMS = "a time such as 2026-03-01T12:00:00Z, '5m ago', now or @1772366400"
 
 
-def duration(text: str) -> timedelta:
-    """Parse a duration with units, such as `1h30m`."""
+def duration(text: str, *, deletes: bool = False) -> timedelta:
+    """Parse a duration with units, such as `1h30m`. `deletes` says that older data will be deleted."""
     # Round up, because a limit that was rounded down to 0 would mean "no limit".
-    return timedelta(microseconds=-(-_nanoseconds(text, None) // MICROSECOND))
+    return timedelta(microseconds=-(-_nanoseconds(text, None, deletes=deletes) // MICROSECOND))
 
 
 def seconds(text: str) -> float:
@@ -48,9 +48,9 @@ def seconds(text: str) -> float:
     return value
 
 
-def _nanoseconds(text: str, bare: int | None) -> int:
+def _nanoseconds(text: str, bare: int | None, *, deletes: bool = False) -> int:
     try:
-        return parse_duration(text, bare)
+        return parse_duration(text, bare, deletes=deletes)
     except ValueError as error:
         raise ValueError(
             f"{text!r} is not a duration{_reason_suffix(error)}: write {DURATION_FORMS}"
@@ -132,6 +132,15 @@ def after_offset(text: str) -> int | None:
 def stop_position(text: str) -> StopPosition:
     """Parse a stop position: `latest`, an offset or a time."""
     return "latest" if text == "latest" else _offset_or_time(text, "latest, an offset")
+
+
+def purge_limit(text: str) -> int | datetime | Timestamp:
+    """Parse the offset or time before which messages will be deleted."""
+    if ago := _AGO.fullmatch(text):
+        duration(ago[1], deletes=True)
+    if text in ("new", "earliest", "latest"):
+        raise ValueError(f"{text!r} is neither an offset nor a time; --all removes all messages")
+    return _offset_or_time(text, "an offset")
 
 
 def _offset_or_time(text: str, words: str) -> int | datetime | Timestamp:

@@ -298,8 +298,12 @@ class RestorePlanner:
             has_queues=planned.source.has("queue"),
         )
         planned.definition = api_pb2.CreateStreamRequest.FromString(answer.definition)
-        if definition.durability == REPLICATED and not (planned.definition.durability or planned.overrides.durability):
-            self._reporter.note(f"stream {planned.name} loses the durability `replicated`, which needs servers of version 0.9")
+        if definition.durability == REPLICATED and not (
+            planned.definition.durability or planned.overrides.durability
+        ):
+            self._reporter.note(
+                f"stream {planned.name} loses the durability `replicated`, which needs servers of version 0.9"
+            )
         self.max_request_bytes = answer.max_request_bytes
         if answer.replication_factor < definition.replicationFactor:
             planned.definition.replicationFactor = answer.replication_factor

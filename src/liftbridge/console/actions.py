@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
-from datetime import datetime
 from typing import Any
 
 from liftbridge import client as lc
@@ -168,26 +167,19 @@ def _purge_command(given: ActionArguments) -> CommandLine:
     if given.switch("everything"):
         limit = switch("--all")
     else:
-        _purge_limit(given)
+        given.purge_limit("before")
         limit = flag("--before", given.text("before"))
     return CommandLine(
         "stream purge", (given.text("name"),), _partition_flags(given) + limit + switch("--yes")
     )
 
 
-def _purge_limit(given: ActionArguments) -> int | datetime:
-    limit = given.position("before")
-    if not isinstance(limit, (int, datetime)):
-        raise ApiError(400, "the purge limit `before` is neither an offset nor a time")
-    return limit
-
-
 async def _purge_plan(client: lc.Client, given: ActionArguments, *, dry_run: bool = True) -> Document:
-    limit = None if given.switch("everything") else _purge_limit(given)
+    limit = None if given.switch("everything") else given.purge_limit("before")
     found = await client.cluster.purge_stream(
         given.text("name"),
         before_offset=limit if isinstance(limit, int) else None,
-        before_time=limit if isinstance(limit, datetime) else None,
+        before_time=None if isinstance(limit, int) else limit,
         everything=given.switch("everything"),
         partitions=given.integers("partitions"),
         dry_run=dry_run,

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from datetime import datetime
+from functools import partial
 from typing import Any, TypeVar
 
-from liftbridge.admin.values import duration, size, start_position
-from liftbridge.client import StartPosition
+from liftbridge.admin.values import duration, purge_limit, size, start_position
+from liftbridge.client import StartPosition, Timestamp
 from liftbridge.console.responses import ApiError, parse_int
 from liftbridge.protocol.stream_settings import SETTINGS, StreamSettingSpec
 
@@ -73,6 +75,10 @@ class ActionArguments:
         """Return a stream position, written as on the command line."""
         return _parsed(_label(name), start_position, self.text(name))
 
+    def purge_limit(self, name: str) -> int | datetime | Timestamp:
+        """Return the offset or time before which messages will be deleted."""
+        return _parsed(_label(name), purge_limit, self.text(name))
+
 
 def setting(name: str, text: str) -> object:
     """Parse the value of a stream setting. Raises ApiError."""
@@ -81,7 +87,7 @@ def setting(name: str, text: str) -> object:
     if about is None:
         raise ApiError(400, f"streams have no setting {name[:60]!r}")
     if about.kind == "duration":
-        return _parsed(words, duration, text)
+        return _parsed(words, partial(duration, deletes=about.deletes), text)
     if about.kind == "size":
         return _parsed(words, size, text)
     if about.kind == "number":

@@ -39,6 +39,7 @@ class StreamSettingSpec(NamedTuple):
         shortest: The shortest nonzero duration, in ns, that may be configured without a unit.
         level: The feature level that the setting requires.
         fixed: Whether the setting cannot be changed after the stream is created.
+        deletes: Whether messages that are older than this duration are deleted.
     """
 
     field: str
@@ -53,6 +54,7 @@ class StreamSettingSpec(NamedTuple):
     shortest: int = 0
     level: int = 0
     fixed: bool = False
+    deletes: bool = False
 
     @property
     def name(self) -> str:
@@ -97,6 +99,7 @@ class StreamSettings:
         "such as 7d or 12h; 0s for no limit",
         unlimited=True,
         zero="forever",
+        deletes=True,
         shortest=MINUTE,
     )
     cleaner_interval_ms: int | None = _setting(

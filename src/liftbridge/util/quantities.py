@@ -5,8 +5,11 @@ everywhere. Only a duration without a unit differs. It means nanoseconds in the 
 original Go server, means seconds in `--timeout 5`, and is invalid elsewhere, so the
 caller specifies the unit.
 
-Invariant: a text is read exactly, or refused with a ValueError that says why. Nothing silently becomes 0,
-which means "no limit" for many settings.
+Invariants:
+- A text is read exactly, or refused with a ValueError that says why. Nothing silently becomes 0, which means
+  "no limit" for many settings.
+- Units are case-insensitive, so `1M` is a minute, although systemd and others write a month that way. Only
+  `ambiguity` decides which texts are in doubt. Commands that delete data refuse them, and the server warns.
 
 Tests: tests/broker/config/test_config_values.py.
 """
@@ -44,18 +47,23 @@ _TIME_UNITS = {
 _NUMBER = r"(?=\.?[0-9])([0-9]{0,30})(?:\.([0-9]{0,30}))?"
 _BARE = re.compile(_NUMBER)
 _PART = re.compile(_NUMBER + "(" + "|".join(sorted(_TIME_UNITS, key=len, reverse=True)) + ")")
+# Beside hours or seconds, as in 1H30M or 5M30S, nobody means months.
+_MINUTES_OR_MONTHS = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)M(?:[0-9.]+[wWdD])*")
 _WORDS = re.compile(r"(?<=[0-9])(week|day|hour|minute|min|second|sec)s?")
 
 _WHOLE = re.compile(r"[+-]?(0|[1-9][0-9]*(_[0-9]+)*|0x[0-9a-f]+|0o[0-7]+|0b[01]+)", re.IGNORECASE)
 _SIZE = re.compile(r"\+?" + _NUMBER + "([kmgt])(i?)b", re.IGNORECASE)
 
 
-def parse_duration(text: str, bare: int | None = None) -> int:
+def parse_duration(text: str, bare: int | None = None, *, deletes: bool = False) -> int:
     """Parse a duration such as "1h30m", "1.5d" or "250MS", and return it in nanoseconds.
 
-    `bare` is the unit, in nanoseconds, of a number without a unit; with None, only 0 may lack a unit. Raises
-    ValueError if the text is not a duration, is negative, or exceeds 292 years.
+    `bare` is the unit, in nanoseconds, of a number without a unit; with None, only 0 may lack a unit.
+    `deletes` says that older data will be deleted. Raises ValueError if the text is not a duration, is
+    negative, exceeds 292 years, or is ambiguous although it `deletes`.
     """
+    if deletes and (doubt := ambiguity(text)):
+        raise ValueError(doubt)
     body = (text[1:] if text[:1] in ("+", "-") else text).lower()
     if number := _BARE.fullmatch(body):
         total, rest = _times(number, bare or NANOSECOND)
@@ -70,6 +78,15 @@ def parse_duration(text: str, bare: int | None = None) -> int:
     if total and text.startswith("-"):
         raise ValueError("negative")
     return total
+
+
+def ambiguity(text: str) -> str:
+    """Return why the writer of a duration may mean a much longer one, and what to write instead, or ""."""
+    if not (match := _MINUTES_OR_MONTHS.fullmatch(text)) or not float(number := match[1]):
+        return ""
+    return (
+        f"M could mean minutes or months; write {number}m for minutes, or {float(number) * 30:g}d for months"
+    )
 
 
 def _sum_of_parts(body: str) -> int:

@@ -204,7 +204,9 @@ class RestoreHandler:
         stream = await self._create_empty(request, restore_id)
         warnings = warn_about_overlap(self._streams, stream)
         warnings += self._controller.catalog.durability_warnings(stream, settings_of_request(request))
-        return cluster_pb2.BeginRestoreResponse(replication_factor=stream.replication_factor, warnings=warnings)
+        return cluster_pb2.BeginRestoreResponse(
+            replication_factor=stream.replication_factor, warnings=warnings
+        )
 
     async def _create_empty(self, request: api_pb2.CreateStreamRequest, restore_id: bytes) -> StreamRecord:
         self._check(request)

@@ -6,7 +6,7 @@ Invariant: a setting that this server cannot honor is refused, never ignored.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -33,7 +33,7 @@ from liftbridge.log.encryption_keys import (
 )
 from liftbridge.log.options import MAX_SEGMENT_BYTES
 from liftbridge.protocol.credentials import is_loopback
-from liftbridge.util.quantities import MINUTE, SECOND
+from liftbridge.util.quantities import MINUTE, SECOND, ambiguity
 
 _KEYS = frozenset(all_keys())
 
@@ -218,10 +218,19 @@ def _with_keys(config: ServerConfig, environ: Mapping[str, str]) -> ServerConfig
     return replace(config, keyring=keyring)
 
 
+def _ambiguous_durations(given: Mapping[str, RawConfigValue]) -> Iterator[str]:
+    """Yield a warning for each duration such as `1M`. It keeps its meaning of earlier releases."""
+    for section in ("", *SECTIONS):
+        for key, item in section_fields(section):
+            value = given[key].value if key in given and item.metadata["kind"].name == "duration" else None
+            if isinstance(value, str) and (doubt := ambiguity(value)):
+                yield f"{key}: {value} ({given[key].origin}) is read as minutes, but {doubt}"
+
+
 def _warnings(
     config: ServerConfig, given: Mapping[str, RawConfigValue], environ: Mapping[str, str]
 ) -> list[str]:
-    warnings = []
+    warnings = list(_ambiguous_durations(given))
     listen = config.listen
     host = config.client_host
     if host is not None and listen is not None and "port" not in given and listen.port != config.port:

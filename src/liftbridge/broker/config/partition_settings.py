@@ -97,7 +97,13 @@ def stored_defaults(server: StreamsConfig) -> StreamSettings:
     For `nats_plain` and `nats_copies`, which are stored only by a reset, see `plain_subjects.py`.
     """
     window = server.dedup_window // MILLISECOND
-    return StreamSettings(dedup_window_ms=window, nats_plain=False, nats_copies=True, nats_zero_suffix=True, durability=server.durability)
+    return StreamSettings(
+        dedup_window_ms=window,
+        nats_plain=False,
+        nats_copies=True,
+        nats_zero_suffix=True,
+        durability=server.durability,
+    )
 
 
 def _own(server: StreamsConfig, own: StreamSettings) -> Collection[str]:

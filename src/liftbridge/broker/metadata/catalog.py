@@ -155,7 +155,9 @@ class StreamCatalog:
         default = self._config.stream_defaults.durability
         return durability.chosen_durability(settings.durability, default, source)
 
-    def _check_durability(self, state: ClusterState, name: str, subject: str, settings: StreamSettings) -> None:
+    def _check_durability(
+        self, state: ClusterState, name: str, subject: str, settings: StreamSettings
+    ) -> None:
         """Refuse a client's new stream if the cluster cannot make it as durable as it has to be."""
         if self._durability(name, subject, settings) != REPLICATED:
             return
@@ -223,7 +225,9 @@ class StreamCatalog:
         settings = replace(settings, durability=self._durability(name, subject, settings))
         guarantees = durability.guarantees_for(settings, self._config.guarantees_of(settings))
         if settings.is_replicated and name not in RESERVED_NAMES:  # those have their own replication factors
-            replication_factor = durability.replicas_at_creation(replication_factor, len(self.serving_brokers))
+            replication_factor = durability.replicas_at_creation(
+                replication_factor, len(self.serving_brokers)
+            )
         if state.usable_level < durability.DURABILITY_LEVEL:
             # Older servers would drop the setting, but they keep the replicas and the minimum ISR.
             settings = replace(settings, durability=None)

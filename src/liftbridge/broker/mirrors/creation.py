@@ -129,7 +129,9 @@ class MirrorCreator:
             if request.dry_run:
                 return response
             stream = await self._create(definition)
-            response.warnings.extend(self._controller.catalog.durability_warnings(stream, definition.settings))
+            response.warnings.extend(
+                self._controller.catalog.durability_warnings(stream, definition.settings)
+            )
         assert stream is not None
         response.partitions = len(stream.partitions)
         response.subject = stream.subject

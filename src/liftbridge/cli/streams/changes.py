@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import argparse
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import timedelta
 
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
-from liftbridge.admin.values import stop_position, subject_list
+from liftbridge.admin.values import purge_limit, subject_list
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import argument
 from liftbridge.cli.common.session import add_yes, run_confirmed
@@ -107,20 +107,13 @@ def add_purge(parser: argparse.ArgumentParser) -> None:
     limit = parser.add_mutually_exclusive_group(required=True)
     limit.add_argument(
         "--before",
-        type=argument(_limit),
+        type=argument(purge_limit),
         metavar="OFFSET|TIME",
         help="remove the messages before this offset or time, such as '7d ago'",
     )
     limit.add_argument("--all", action="store_true", help="remove all messages")
     parser.add_argument("--dry-run", action="store_true", help="only show what would be removed")
     add_yes(parser)
-
-
-def _limit(text: str) -> int | datetime | lc.Timestamp:
-    limit = stop_position(text)
-    if limit is None or isinstance(limit, str):
-        raise ValueError(f"{text!r} is neither an offset nor a time; --all removes all messages")
-    return limit
 
 
 def purge_command(options: argparse.Namespace) -> int:

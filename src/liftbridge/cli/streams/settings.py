@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from liftbridge.admin.formatting import size_text
@@ -47,7 +48,11 @@ def _argument(setting: StreamSettingSpec) -> dict[str, Any]:
         return {"action": argparse.BooleanOptionalAction}
     if setting.kind == "word":
         return {"choices": tuple(setting.words)}
-    types = {"size": argument(size), "duration": argument(duration), "number": integer(0, setting.maximum)}
+    types = {
+        "size": argument(size),
+        "duration": argument(partial(duration, deletes=setting.deletes)),
+        "number": integer(0, setting.maximum),
+    }
     return {"type": types[setting.kind], "metavar": "N" if setting.kind == "number" else setting.kind.upper()}
 
 

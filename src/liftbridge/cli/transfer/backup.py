@@ -61,7 +61,7 @@ def parser() -> argparse.ArgumentParser:
 
 
 def _positive_duration(text: str) -> timedelta:
-    if (age := duration(text)) <= timedelta(0):
+    if (age := duration(text, deletes=True)) <= timedelta(0):
         raise ValueError(f"{text!r} would delete all older backups; if you want that, write --keep 1")
     return age
 

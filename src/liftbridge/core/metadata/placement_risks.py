@@ -46,7 +46,12 @@ def placement_risks(
             "one_replica",
             f"{counted(len(lone), 'stream')} with one replica would not survive the loss of a server",
             f"run `liftbridge cluster replicas STREAM {min(len(members), 3)}`",
-            [(each.name, partition.id) for each in lone for partition in each.partitions if len(partition.target) == 1],
+            [
+                (each.name, partition.id)
+                for each in lone
+                for partition in each.partitions
+                if len(partition.target) == 1
+            ],
         )
     topology = Topology(members)
     zones = {each.zone for each in members}
