@@ -26,7 +26,7 @@ from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, first_release_with, replicates_paused
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.partition_problems import PartitionProblem, with_problems
-from liftbridge.core.metadata.placement_risks import placement_risks
+from liftbridge.core.metadata.placement_risks import durability_risks, placement_risks
 from liftbridge.core.metadata.removal import hindrance
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import cluster_pb2
@@ -130,15 +130,22 @@ async def describe_cluster(
                 broker=controller.broker,
             )
     _describe_problems(response, state, health, controller.broker)
-    _describe_risks(response, state, brokers)
+    _describe_risks(response, state, brokers, health)
     return response
 
 
 def _describe_risks(
-    response: cluster_pb2.StatusResponse, state: ClusterState, brokers: list[RegisteredBroker]
+    response: cluster_pb2.StatusResponse,
+    state: ClusterState,
+    brokers: list[RegisteredBroker],
+    health: Mapping[str, cluster_pb2.BrokerHealth],
 ) -> None:
     voters = [each.id for each in response.brokers if each.votes]
-    for risk in placement_risks(state.streams.values(), brokers, voters):
+    defaults = {broker: report.durability for broker, report in health.items()}
+    for risk in (
+        *placement_risks(state.streams.values(), brokers, voters),
+        *durability_risks(state.streams, defaults),
+    ):
         entry = response.risks.add(cause=risk.cause, reason=risk.reason, advice=risk.advice)
         for stream, partition in risk.partitions[:MAX_LISTED]:
             entry.partitions.add(stream=stream, partition=partition)

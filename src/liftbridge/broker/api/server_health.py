@@ -92,6 +92,7 @@ class ClusterHealthCollector:
     async def _own_health(self, _: None) -> cluster_pb2.BrokerHealth:
         health = cluster_pb2.BrokerHealth(
             version=__version__,
+            durability=self._services.config.streams.durability,
             notices=self._access.notices(),
             disk=self._services[StorageService].space.describe(),
         )

@@ -149,6 +149,7 @@ _FEATURES = {
     7: "giving up lost messages on all replicas, erasing keys, ordered queues",
     8: "the agreed handover in consumer groups, the Consume call",
     9: "skipping a message for a group",
+    10: "the durability replicated",
 }
 
 # The feature level that each operation type needs. Every version supports the types that are not listed.
