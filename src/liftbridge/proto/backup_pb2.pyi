@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Block(_message.Message):
-    __slots__ = ("header", "stream", "cursors", "messages", "partition_end", "end", "states", "summary", "stored_partition")
+    __slots__ = ("header", "stream", "cursors", "messages", "partition_end", "end", "states", "summary", "stored_partition", "erased")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     CURSORS_FIELD_NUMBER: _ClassVar[int]
@@ -17,6 +17,7 @@ class Block(_message.Message):
     STATES_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
     STORED_PARTITION_FIELD_NUMBER: _ClassVar[int]
+    ERASED_FIELD_NUMBER: _ClassVar[int]
     header: Header
     stream: Stream
     cursors: Cursors
@@ -26,7 +27,8 @@ class Block(_message.Message):
     states: States
     summary: Summary
     stored_partition: StoredPartition
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., stream: _Optional[_Union[Stream, _Mapping]] = ..., cursors: _Optional[_Union[Cursors, _Mapping]] = ..., messages: _Optional[_Union[Messages, _Mapping]] = ..., partition_end: _Optional[_Union[PartitionEnd, _Mapping]] = ..., end: _Optional[_Union[End, _Mapping]] = ..., states: _Optional[_Union[States, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., stored_partition: _Optional[_Union[StoredPartition, _Mapping]] = ...) -> None: ...
+    erased: ErasedInStream
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., stream: _Optional[_Union[Stream, _Mapping]] = ..., cursors: _Optional[_Union[Cursors, _Mapping]] = ..., messages: _Optional[_Union[Messages, _Mapping]] = ..., partition_end: _Optional[_Union[PartitionEnd, _Mapping]] = ..., end: _Optional[_Union[End, _Mapping]] = ..., states: _Optional[_Union[States, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., stored_partition: _Optional[_Union[StoredPartition, _Mapping]] = ..., erased: _Optional[_Union[ErasedInStream, _Mapping]] = ...) -> None: ...
 
 class Header(_message.Message):
     __slots__ = ("created", "cluster_id", "streams")
@@ -59,20 +61,22 @@ class Stream(_message.Message):
     def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., created: _Optional[int] = ..., in_effect: _Optional[bytes] = ..., has_all_state: bool = ..., state_time: _Optional[int] = ..., inventory: _Optional[bytes] = ...) -> None: ...
 
 class State(_message.Message):
-    __slots__ = ("partition", "name", "cursor", "queue", "erasures", "ordered_queue")
+    __slots__ = ("partition", "name", "cursor", "queue", "erasures", "ordered_queue", "erasure_history")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
     QUEUE_FIELD_NUMBER: _ClassVar[int]
     ERASURES_FIELD_NUMBER: _ClassVar[int]
     ORDERED_QUEUE_FIELD_NUMBER: _ClassVar[int]
+    ERASURE_HISTORY_FIELD_NUMBER: _ClassVar[int]
     partition: int
     name: str
     cursor: int
     queue: Queue
     erasures: Erasures
     ordered_queue: Queue
-    def __init__(self, partition: _Optional[int] = ..., name: _Optional[str] = ..., cursor: _Optional[int] = ..., queue: _Optional[_Union[Queue, _Mapping]] = ..., erasures: _Optional[_Union[Erasures, _Mapping]] = ..., ordered_queue: _Optional[_Union[Queue, _Mapping]] = ...) -> None: ...
+    erasure_history: ErasureHistory
+    def __init__(self, partition: _Optional[int] = ..., name: _Optional[str] = ..., cursor: _Optional[int] = ..., queue: _Optional[_Union[Queue, _Mapping]] = ..., erasures: _Optional[_Union[Erasures, _Mapping]] = ..., ordered_queue: _Optional[_Union[Queue, _Mapping]] = ..., erasure_history: _Optional[_Union[ErasureHistory, _Mapping]] = ...) -> None: ...
 
 class States(_message.Message):
     __slots__ = ("stream", "items")
@@ -118,6 +122,16 @@ class Erasures(_message.Message):
     ids: _containers.RepeatedScalarFieldContainer[bytes]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, offsets: _Optional[_Iterable[int]] = ..., forgotten: _Optional[int] = ..., ids: _Optional[_Iterable[bytes]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class ErasureHistory(_message.Message):
+    __slots__ = ("first", "offsets", "keys")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    offsets: bytes
+    keys: bytes
+    def __init__(self, first: _Optional[int] = ..., offsets: _Optional[bytes] = ..., keys: _Optional[bytes] = ...) -> None: ...
 
 class Cursor(_message.Message):
     __slots__ = ("cursor_id", "partition", "offset")
@@ -192,7 +206,7 @@ class Gap(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., reason: _Optional[str] = ..., deleted: bool = ..., positions: bool = ..., denied: bool = ...) -> None: ...
 
 class Summary(_message.Message):
-    __slots__ = ("number", "created", "cluster_id", "run", "parent_run", "complete", "streams", "messages", "bytes", "new_bytes")
+    __slots__ = ("number", "created", "cluster_id", "run", "parent_run", "complete", "streams", "messages", "bytes", "new_bytes", "has_all_erasures")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     CREATED_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -203,6 +217,7 @@ class Summary(_message.Message):
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     NEW_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HAS_ALL_ERASURES_FIELD_NUMBER: _ClassVar[int]
     number: int
     created: int
     cluster_id: str
@@ -213,7 +228,8 @@ class Summary(_message.Message):
     messages: int
     bytes: int
     new_bytes: int
-    def __init__(self, number: _Optional[int] = ..., created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., run: _Optional[str] = ..., parent_run: _Optional[str] = ..., complete: bool = ..., streams: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., new_bytes: _Optional[int] = ...) -> None: ...
+    has_all_erasures: bool
+    def __init__(self, number: _Optional[int] = ..., created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., run: _Optional[str] = ..., parent_run: _Optional[str] = ..., complete: bool = ..., streams: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., new_bytes: _Optional[int] = ..., has_all_erasures: bool = ...) -> None: ...
 
 class StoredPartition(_message.Message):
     __slots__ = ("stream", "partition", "first_offset", "next_offset", "truncations", "compacted", "objects", "erasures", "knows_expiry", "missed_deletions", "overtaken", "mirror_time")
@@ -242,6 +258,34 @@ class StoredPartition(_message.Message):
     overtaken: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     mirror_time: int
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ..., next_offset: _Optional[int] = ..., truncations: _Optional[int] = ..., compacted: bool = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., erasures: _Optional[int] = ..., knows_expiry: bool = ..., missed_deletions: _Optional[int] = ..., overtaken: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., mirror_time: _Optional[int] = ...) -> None: ...
+
+class ErasedInStream(_message.Message):
+    __slots__ = ("stream", "created", "last_backup", "partitions")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    CREATED_FIELD_NUMBER: _ClassVar[int]
+    LAST_BACKUP_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    created: int
+    last_backup: int
+    partitions: _containers.RepeatedCompositeFieldContainer[ErasedInPartition]
+    def __init__(self, stream: _Optional[str] = ..., created: _Optional[int] = ..., last_backup: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[ErasedInPartition, _Mapping]]] = ...) -> None: ...
+
+class ErasedInPartition(_message.Message):
+    __slots__ = ("partition", "count", "offsets", "keys", "unknown_below", "latest")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    UNKNOWN_BELOW_FIELD_NUMBER: _ClassVar[int]
+    LATEST_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    count: int
+    offsets: _containers.RepeatedCompositeFieldContainer[OffsetRange]
+    keys: bytes
+    unknown_below: int
+    latest: Erasures
+    def __init__(self, partition: _Optional[int] = ..., count: _Optional[int] = ..., offsets: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., keys: _Optional[bytes] = ..., unknown_below: _Optional[int] = ..., latest: _Optional[_Union[Erasures, _Mapping]] = ...) -> None: ...
 
 class OffsetRange(_message.Message):
     __slots__ = ("first", "next")

@@ -606,7 +606,7 @@ class PendingErasure(_message.Message):
     def __init__(self, broker: _Optional[str] = ..., reason: _Optional[str] = ..., working: bool = ...) -> None: ...
 
 class DeleteMessagesResponse(_message.Message):
-    __slots__ = ("stream_id", "partition", "empty", "erased_on", "pending", "offsets", "next_partition")
+    __slots__ = ("stream_id", "partition", "empty", "erased_on", "pending", "offsets", "next_partition", "key_recorded")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     EMPTY_FIELD_NUMBER: _ClassVar[int]
@@ -614,6 +614,7 @@ class DeleteMessagesResponse(_message.Message):
     PENDING_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PARTITION_FIELD_NUMBER: _ClassVar[int]
+    KEY_RECORDED_FIELD_NUMBER: _ClassVar[int]
     stream_id: str
     partition: int
     empty: _containers.RepeatedScalarFieldContainer[int]
@@ -621,7 +622,8 @@ class DeleteMessagesResponse(_message.Message):
     pending: _containers.RepeatedCompositeFieldContainer[PendingErasure]
     offsets: _containers.RepeatedScalarFieldContainer[int]
     next_partition: int
-    def __init__(self, stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., erased_on: _Optional[_Iterable[str]] = ..., pending: _Optional[_Iterable[_Union[PendingErasure, _Mapping]]] = ..., offsets: _Optional[_Iterable[int]] = ..., next_partition: _Optional[int] = ...) -> None: ...
+    key_recorded: bool
+    def __init__(self, stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., erased_on: _Optional[_Iterable[str]] = ..., pending: _Optional[_Iterable[_Union[PendingErasure, _Mapping]]] = ..., offsets: _Optional[_Iterable[int]] = ..., next_partition: _Optional[int] = ..., key_recorded: bool = ...) -> None: ...
 
 class ExplainMessageRequest(_message.Message):
     __slots__ = ("stream", "partition", "offset", "resume")

@@ -275,7 +275,7 @@ class PurgeStream(_message.Message):
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[_Union[Purge, _Mapping]]] = ...) -> None: ...
 
 class EraseMessages(_message.Message):
-    __slots__ = ("name", "stream_id", "partition", "offsets", "leader_epoch", "confirmed", "confirmed_by", "ids", "keys")
+    __slots__ = ("name", "stream_id", "partition", "offsets", "leader_epoch", "confirmed", "confirmed_by", "ids", "keys", "whole_keys", "keeps_earlier")
     NAME_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -285,6 +285,8 @@ class EraseMessages(_message.Message):
     CONFIRMED_BY_FIELD_NUMBER: _ClassVar[int]
     IDS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
+    WHOLE_KEYS_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_EARLIER_FIELD_NUMBER: _ClassVar[int]
     name: str
     stream_id: bytes
     partition: int
@@ -294,7 +296,9 @@ class EraseMessages(_message.Message):
     confirmed_by: _containers.RepeatedScalarFieldContainer[str]
     ids: _containers.RepeatedScalarFieldContainer[bytes]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ..., confirmed: _Optional[int] = ..., confirmed_by: _Optional[_Iterable[str]] = ..., ids: _Optional[_Iterable[bytes]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    whole_keys: bytes
+    keeps_earlier: bool
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ..., confirmed: _Optional[int] = ..., confirmed_by: _Optional[_Iterable[str]] = ..., ids: _Optional[_Iterable[bytes]] = ..., keys: _Optional[_Iterable[bytes]] = ..., whole_keys: _Optional[bytes] = ..., keeps_earlier: bool = ...) -> None: ...
 
 class Deletions(_message.Message):
     __slots__ = ("clean", "since_ns", "removed", "expired_ns")
@@ -741,7 +745,7 @@ class BrokerRecord(_message.Message):
     def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., broker_epoch: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., zone: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., state: _Optional[int] = ..., node_id: _Optional[int] = ..., drained: bool = ..., removing: bool = ..., machine: _Optional[str] = ..., unfit: bool = ..., impairment: _Optional[int] = ...) -> None: ...
 
 class PartitionState(_message.Message):
-    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids", "given_up", "erased_keys", "deletions", "gaps")
+    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids", "given_up", "erased_keys", "deletions", "gaps", "erased_earlier", "erased_whole_keys")
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     ISR_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -769,6 +773,8 @@ class PartitionState(_message.Message):
     ERASED_KEYS_FIELD_NUMBER: _ClassVar[int]
     DELETIONS_FIELD_NUMBER: _ClassVar[int]
     GAPS_FIELD_NUMBER: _ClassVar[int]
+    ERASED_EARLIER_FIELD_NUMBER: _ClassVar[int]
+    ERASED_WHOLE_KEYS_FIELD_NUMBER: _ClassVar[int]
     replicas: _containers.RepeatedScalarFieldContainer[str]
     isr: _containers.RepeatedScalarFieldContainer[str]
     leader: str
@@ -796,7 +802,9 @@ class PartitionState(_message.Message):
     erased_keys: _containers.RepeatedScalarFieldContainer[bytes]
     deletions: Deletions
     gaps: NatsGaps
-    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., erased_keys: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Union[Deletions, _Mapping]] = ..., gaps: _Optional[_Union[NatsGaps, _Mapping]] = ...) -> None: ...
+    erased_earlier: bytes
+    erased_whole_keys: bytes
+    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., erased_keys: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Union[Deletions, _Mapping]] = ..., gaps: _Optional[_Union[NatsGaps, _Mapping]] = ..., erased_earlier: _Optional[bytes] = ..., erased_whole_keys: _Optional[bytes] = ...) -> None: ...
 
 class StreamState(_message.Message):
     __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas", "key_fence", "earlier_counts", "skips")
@@ -1460,14 +1468,18 @@ class ErasureQuestion(_message.Message):
     def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., applied: _Optional[int] = ..., wait: _Optional[float] = ..., key: _Optional[bytes] = ..., skips_keys: bool = ...) -> None: ...
 
 class KeyOffsets(_message.Message):
-    __slots__ = ("offsets", "hindrance", "set_aside")
+    __slots__ = ("offsets", "hindrance", "set_aside", "removed_end", "time")
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     HINDRANCE_FIELD_NUMBER: _ClassVar[int]
     SET_ASIDE_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_END_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
     offsets: _containers.RepeatedScalarFieldContainer[int]
     hindrance: str
     set_aside: str
-    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., hindrance: _Optional[str] = ..., set_aside: _Optional[str] = ...) -> None: ...
+    removed_end: int
+    time: int
+    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., hindrance: _Optional[str] = ..., set_aside: _Optional[str] = ..., removed_end: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
 
 class ErasureAnswer(_message.Message):
     __slots__ = ("erased", "hindrance", "confirmed")
@@ -1478,6 +1490,14 @@ class ErasureAnswer(_message.Message):
     hindrance: str
     confirmed: int
     def __init__(self, erased: bool = ..., hindrance: _Optional[str] = ..., confirmed: _Optional[int] = ...) -> None: ...
+
+class ErasureCount(_message.Message):
+    __slots__ = ("leads", "count")
+    LEADS_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    leads: bool
+    count: int
+    def __init__(self, leads: bool = ..., count: _Optional[int] = ...) -> None: ...
 
 class ExplainQuestion(_message.Message):
     __slots__ = ("stream_id", "partition", "offset")
