@@ -9,8 +9,17 @@ from metadata_cases import copy_of
 from test_stream_changes import STREAM, apply, cluster
 
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
-from liftbridge.core.metadata.erasures import ERASED_ID, KEPT, MAX_REMEMBERED
-from liftbridge.core.metadata.features import ERASED_IDS_LEVEL, level_of
+from liftbridge.core.metadata.erasures import (
+    EARLIER_OFFSET,
+    ERASED_ID,
+    ERASED_KEY,
+    KEPT,
+    MAX_REMEMBERED,
+    WHOLE_KEY,
+    erased_keys,
+    revision,
+)
+from liftbridge.core.metadata.features import ERASED_IDS_LEVEL, ERASURE_HISTORY_LEVEL, level_of
 from liftbridge.core.metadata.model import ErasedOffsetList
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation, GiveUpOffsetsOperation
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -79,3 +88,41 @@ def test_broker_of_the_last_release_refuses_erasures():
     apply(state, RegisterBrokerOperation("old", uuid.UUID(int=7), feature_level=3))
     with pytest.raises(MetadataError, match="broker 'old' runs a version"):
         erase(state, [1])
+
+
+def erase_with_history(state, offsets=(), confirmed=0, **fields):
+    epoch = state.partition("orders", 1).leader_epoch
+    operation = EraseMessagesOperation(
+        "orders", STREAM, 1, tuple(offsets), epoch, confirmed, ("a", "b"), keeps_earlier=True, **fields
+    )
+    assert level_of(operation) == ERASURE_HISTORY_LEVEL
+    apply(state, operation)
+    assert copy_of(state).streams == state.streams
+    return state.partition("orders", 1).erasures
+
+
+def test_forgotten_erasures_and_their_keys_stay_on_record():
+    state = cluster()
+    erase(state, range(1000))
+    erase(state, range(1000, 1500), confirmed=1000)  # as an older server does
+    erase_with_history(state, range(1500, 2500), 1500, keys=(ERASED_KEY.pack(1500, 7, 8),))
+    found = erase(state, range(2500, 3500), confirmed=2500)
+    assert [offset for (offset,) in EARLIER_OFFSET.iter_unpack(found.earlier)] == list(range(500, 2500))
+    assert (found.forgotten, found.keys, erased_keys(found)) == (2500, (), [(1500, 7, 8)])
+
+
+@pytest.mark.parametrize("last", [-1, 41])
+def test_key_is_erased_without_a_message(last):
+    state, key = cluster(), WHOLE_KEY.pack(last, 7, 8, 99)
+    found = erase_with_history(state, whole_keys=key)
+    assert (
+        found == erase_with_history(state, whole_keys=key) == ErasedOffsetList(end=last + 1, whole_keys=key)
+    )
+    later = erase_with_history(state, whole_keys=WHOLE_KEY.pack(50, 7, 8, 100))
+    assert (erased_keys(later), revision(found), revision(later)) == ([(50, 7, 8)], 1, 2)
+
+
+@pytest.mark.parametrize("keys", [b"?", WHOLE_KEY.pack(-2, 1, 1, 1), WHOLE_KEY.pack(2**63 - 1, 1, 1, 1)])
+def test_malformed_keys_are_refused(keys):
+    with pytest.raises(MetadataError, match="malformed"):
+        erase_with_history(cluster(), whole_keys=keys)

@@ -1,17 +1,23 @@
-"""The erased messages of a partition, as the metadata remembers them.
+"""Decides which messages of a partition are erased. Logs, mirrors and backups all follow this record.
+
+An erasure is a fact about the stream, and is recorded whether or not a replica still has the message.
 
 The metadata lists the erased offsets. Each replica hides the messages at these offsets and removes them from
-its files, even if it receives them only later. To keep the list bounded, the oldest erasures are forgotten
-once every replica has confirmed that it has completed them. Erasures are counted, and each log stores how
-many it has completed. A log that has not completed all forgotten erasures must be an outdated copy, and is
-replaced (`broker/partitions/maintenance/eraser.py`).
+its files, even if it receives them only later. To keep that work bounded, replicas forget the oldest erasures
+once all have confirmed that they have completed them. These offsets then move to `earlier`, where a backup or
+a mirror finds them however long it was away.
+
+Erasures are counted, and each log stores how many it has completed. A log that has not completed all
+forgotten erasures must be an outdated copy, and is replaced (`broker/partitions/maintenance/eraser.py`).
 
 An erased message takes its id out of the log, so the metadata keeps hashes of the id. A publisher that
 resends the message within the dedup window is then answered as for any duplicate, also after a restart or a
 restore.
 
-An erased offset can take all older messages of its key with it. Each replica compacts at its own pace, so
-no list of offsets would cover them. The metadata keeps hashes of the key instead, for as long as the offset.
+A key is erased up to an offset. Each replica compacts at its own pace, and backups keep what all replicas
+have removed, so no list of offsets would cover its messages. The metadata keeps hashes of the key instead.
+An entry of `keys` belongs to an erased offset, which is the form that older servers know, and an entry of
+`whole_keys` stands alone.
 
 The metadata also lists the ranges of lost offsets that an operator has given up. A replica that lacks them
 stops waiting for a copy, and one that returns with them removes them, so that all replicas stay equal.
@@ -19,6 +25,8 @@ stops waiting for a copy, and one that returns with them removes them, so that a
 Invariants:
 - A partition remembers at least its latest `KEPT` erasures, and never more than `MAX_REMEMBERED`.
 - An erasure is forgotten only if all current replicas have confirmed it.
+- `earlier` and `whole_keys` only grow, by 8 bytes for an offset and 32 for a key.
+- `end` is above every offset up to which a key is erased, so no new message is taken for an erased one.
 - A repeated operation changes nothing.
 """
 
@@ -44,6 +52,22 @@ MAX_GIVEN_UP = 1000  # ranges; the lowest ones are forgotten
 ERASED_ID = struct.Struct("<qqQI")
 # An erased key: the offset of its last erased message, and the two numbers of `hashes_of_key`.
 ERASED_KEY = struct.Struct("<qQQ")
+# The same, and the time of the erasure in ns. That is 0 if the key only followed its newest message. The
+# offset is -1 if the partition never had the key, which a predecessor of the stream may have had.
+WHOLE_KEY = struct.Struct("<qQQq")
+EARLIER_OFFSET = struct.Struct("<q")
+
+
+def erased_keys(erasures: ErasedOffsetList) -> list[tuple[int, ...]]:
+    """Return the entries of `ErasedKeys` for a partition. Repeating an erasure does not change them."""
+    highest = {entry[1:3]: entry[:3] for entry in sorted(WHOLE_KEY.iter_unpack(erasures.whole_keys))}
+    entries = {*map(ERASED_KEY.unpack, erasures.keys), *highest.values()}
+    return sorted(entry for entry in entries if entry[0] >= 0)
+
+
+def revision(erasures: ErasedOffsetList) -> int:
+    """Return a number that grows with each erasure."""
+    return erasures.count + len(erasures.whole_keys) // WHOLE_KEY.size
 
 
 def ids_at(ids: Iterable[bytes], offsets: Iterable[int]) -> tuple[bytes, ...]:
@@ -72,7 +96,12 @@ def check_offsets(offsets: Collection[int]) -> None:
 
 def check_room(stream: StreamRecord, operation: EraseMessagesOperation) -> None:
     """Raise MetadataError if an erasure is invalid, or the partition has too many pending erasures."""
-    check_offsets(operation.offsets)
+    if operation.offsets or not operation.whole_keys:
+        check_offsets(operation.offsets)
+    if len(operation.whole_keys) % WHOLE_KEY.size or not all(
+        -1 <= last < INT64_MAX for last, *_ in WHOLE_KEY.iter_unpack(operation.whole_keys)
+    ):
+        raise invalid("the list of erased keys is malformed")
     partition = stream.partitions[operation.partition]
     if len(_after(partition, operation).offsets) > MAX_REMEMBERED:
         raise MetadataError(
@@ -110,6 +139,10 @@ def with_given_up(stream: StreamRecord, operation: GiveUpOffsetsOperation) -> St
 
 
 def _after(partition: PartitionRecord, operation: EraseMessagesOperation) -> ErasedOffsetList:
+    return _with_whole_keys(_with_offsets(partition, operation), WHOLE_KEY.iter_unpack(operation.whole_keys))
+
+
+def _with_offsets(partition: PartitionRecord, operation: EraseMessagesOperation) -> ErasedOffsetList:
     before = partition.erasures
     offsets = tuple(dict.fromkeys((*before.offsets, *operation.offsets)))
     if offsets == before.offsets:
@@ -117,9 +150,29 @@ def _after(partition: PartitionRecord, operation: EraseMessagesOperation) -> Era
     # Old erasures may be forgotten only if every replica has confirmed them. A replica that was added after
     # the operation was proposed has not, so the operation's confirmation is then ignored.
     confirmed = operation.confirmed if set(partition.replicas) <= set(operation.confirmed_by) else 0
-    dropped = max(0, min(len(offsets) - KEPT, min(confirmed, before.count) - before.forgotten))
-    kept = offsets[dropped:]
-    end = max(before.end, max(offsets) + 1)
-    ids = ids_at((*operation.ids, *before.ids), kept)
-    keys = keys_at((*operation.keys, *before.keys), kept)
-    return ErasedOffsetList(kept, before.forgotten + dropped, end, ids, before.given_up, keys)
+    count = max(0, min(len(offsets) - KEPT, min(confirmed, before.count) - before.forgotten))
+    dropped, kept = offsets[:count], offsets[count:]
+    after = replace(
+        before,
+        offsets=kept,
+        forgotten=before.forgotten + count,
+        end=max(before.end, max(offsets) + 1),
+        ids=ids_at((*operation.ids, *before.ids), kept),
+        keys=keys_at((*operation.keys, *before.keys), kept),
+    )
+    if not (operation.keeps_earlier or before.earlier):
+        return after
+    after = replace(after, earlier=before.earlier + b"".join(map(EARLIER_OFFSET.pack, dropped)))
+    return _with_whole_keys(after, ((*ERASED_KEY.unpack(key), 0) for key in keys_at(before.keys, dropped)))
+
+
+def _with_whole_keys(erasures: ErasedOffsetList, keys: Iterable[tuple[int, ...]]) -> ErasedOffsetList:
+    if not (new := dict.fromkeys(keys)):
+        return erasures
+    for known in WHOLE_KEY.iter_unpack(erasures.whole_keys):
+        new.pop(known, None)
+    return replace(
+        erasures,
+        end=max([erasures.end, *(last + 1 for last, *_ in new)]),
+        whole_keys=erasures.whole_keys + b"".join(WHOLE_KEY.pack(*key) for key in new),
+    )

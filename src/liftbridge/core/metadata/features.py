@@ -115,6 +115,8 @@ COMPRESSED_FRAMES_LEVEL = 9
 FORWARDED_INBOXES_LEVEL = 9
 # Servers of this level report the publishers of a stream.
 PUBLISHERS_LEVEL = 9
+# From this level on, a partition keeps all of its erasures, also those of keys that no replica has.
+ERASURE_HISTORY_LEVEL = 10
 
 # The first release that supported each feature level.
 _RELEASES = {
@@ -182,6 +184,8 @@ def level_of(operation: Operation) -> int:
         return of_settings
     if isinstance(operation, FinishUpgradeOperation):
         return operation.level
+    if isinstance(operation, EraseMessagesOperation) and (operation.whole_keys or operation.keeps_earlier):
+        return ERASURE_HISTORY_LEVEL
     if (isinstance(operation, EraseMessagesOperation) and operation.keys) or (
         isinstance(operation, RecordMirrorCheckOperation) and operation.check.clean_at_start
     ):

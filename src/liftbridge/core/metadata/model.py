@@ -72,6 +72,8 @@ class ErasedOffsetList:
         ids: an `ERASED_ID` for each message in `offsets` whose id was known for deduplication.
         given_up: the ranges of lost offsets whose loss an operator has accepted.
         keys: an `ERASED_KEY` for each message in `offsets` with which the older ones of its key are erased.
+        earlier: an `EARLIER_OFFSET` for each of the latest forgotten erasures. Older servers kept none.
+        whole_keys: a `WHOLE_KEY` for each erased key that does not depend on `offsets`, the oldest first.
     """
 
     offsets: tuple[int, ...] = ()
@@ -80,6 +82,13 @@ class ErasedOffsetList:
     ids: tuple[bytes, ...] = ()
     given_up: OffsetRanges = ()
     keys: tuple[bytes, ...] = ()
+    earlier: bytes = b""
+    whole_keys: bytes = b""
+
+    @property
+    def hides_messages(self) -> bool:
+        """Whether a log has anything to hide and to remove."""
+        return bool(self.offsets or self.whole_keys)
 
     @property
     def count(self) -> int:

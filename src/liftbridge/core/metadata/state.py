@@ -641,6 +641,8 @@ def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
                 erased_ids=partition.erasures.ids,
                 given_up=[{"first": first, "next": end} for first, end in partition.erasures.given_up],
                 erased_keys=partition.erasures.keys,
+                erased_earlier=partition.erasures.earlier,
+                erased_whole_keys=partition.erasures.whole_keys,
                 deletions=partition.deletions._asdict() if partition.deletions != NO_AGREEMENT else None,
                 gaps=encode_gaps(partition.gaps),
             )
@@ -713,7 +715,7 @@ def _decode_stream(message: internal_pb2.StreamState) -> StreamRecord:
 
 
 def _erasures(partition: internal_pb2.PartitionState) -> ErasedOffsetList:
-    if not partition.erased_end:
+    if not (partition.erased_end or partition.erased_whole_keys):
         return NO_ERASURES
     return ErasedOffsetList(
         tuple(partition.erased),
@@ -722,6 +724,8 @@ def _erasures(partition: internal_pb2.PartitionState) -> ErasedOffsetList:
         tuple(partition.erased_ids),
         tuple((offsets.first, offsets.next) for offsets in partition.given_up),
         tuple(partition.erased_keys),
+        partition.erased_earlier,
+        partition.erased_whole_keys,
     )
 
 

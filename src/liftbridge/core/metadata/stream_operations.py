@@ -129,7 +129,8 @@ class EraseMessagesOperation:
     Attributes:
         leader_epoch: the epoch of the leader that verified that the offsets are committed.
         confirmed: the number of the partition's erasures that all brokers in `confirmed_by` have completed.
-        ids, keys: as in `ErasedOffsetList`.
+        ids, keys, whole_keys: as in `ErasedOffsetList`. With `whole_keys`, there may be no offsets.
+        keeps_earlier: whether the partition keeps the erasures that leave its list, from now on.
     """
 
     name: str
@@ -141,6 +142,8 @@ class EraseMessagesOperation:
     confirmed_by: tuple[str, ...] = ()
     ids: tuple[bytes, ...] = ()
     keys: tuple[bytes, ...] = ()
+    whole_keys: bytes = b""
+    keeps_earlier: bool = False
 
     def encode(self) -> bytes:
         body = internal_pb2.EraseMessages(
@@ -153,6 +156,8 @@ class EraseMessagesOperation:
             confirmed_by=self.confirmed_by,
             ids=self.ids,
             keys=self.keys,
+            whole_keys=self.whole_keys,
+            keeps_earlier=self.keeps_earlier,
         )
         return envelope(internal_pb2.ERASE_MESSAGES, body)
 
@@ -303,6 +308,8 @@ def _decode_erase(body: bytes) -> EraseMessagesOperation:
         confirmed_by=tuple(message.confirmed_by),
         ids=tuple(message.ids),
         keys=tuple(message.keys),
+        whole_keys=message.whole_keys,
+        keeps_earlier=message.keeps_earlier,
     )
 
 
