@@ -124,14 +124,16 @@ class Erasures(_message.Message):
     def __init__(self, offsets: _Optional[_Iterable[int]] = ..., forgotten: _Optional[int] = ..., ids: _Optional[_Iterable[bytes]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ErasureHistory(_message.Message):
-    __slots__ = ("first", "offsets", "keys")
+    __slots__ = ("first", "offsets", "keys", "inherited")
     FIRST_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
+    INHERITED_FIELD_NUMBER: _ClassVar[int]
     first: int
     offsets: bytes
     keys: bytes
-    def __init__(self, first: _Optional[int] = ..., offsets: _Optional[bytes] = ..., keys: _Optional[bytes] = ...) -> None: ...
+    inherited: bytes
+    def __init__(self, first: _Optional[int] = ..., offsets: _Optional[bytes] = ..., keys: _Optional[bytes] = ..., inherited: _Optional[bytes] = ...) -> None: ...
 
 class Cursor(_message.Message):
     __slots__ = ("cursor_id", "partition", "offset")
@@ -272,20 +274,24 @@ class ErasedInStream(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., created: _Optional[int] = ..., last_backup: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[ErasedInPartition, _Mapping]]] = ...) -> None: ...
 
 class ErasedInPartition(_message.Message):
-    __slots__ = ("partition", "count", "offsets", "keys", "unknown_below", "latest")
+    __slots__ = ("partition", "count", "offsets", "keys", "unknown_below", "latest", "inherited", "first_offset")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_BELOW_FIELD_NUMBER: _ClassVar[int]
     LATEST_FIELD_NUMBER: _ClassVar[int]
+    INHERITED_FIELD_NUMBER: _ClassVar[int]
+    FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
     partition: int
     count: int
     offsets: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     keys: bytes
     unknown_below: int
     latest: Erasures
-    def __init__(self, partition: _Optional[int] = ..., count: _Optional[int] = ..., offsets: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., keys: _Optional[bytes] = ..., unknown_below: _Optional[int] = ..., latest: _Optional[_Union[Erasures, _Mapping]] = ...) -> None: ...
+    inherited: bytes
+    first_offset: int
+    def __init__(self, partition: _Optional[int] = ..., count: _Optional[int] = ..., offsets: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., keys: _Optional[bytes] = ..., unknown_below: _Optional[int] = ..., latest: _Optional[_Union[Erasures, _Mapping]] = ..., inherited: _Optional[bytes] = ..., first_offset: _Optional[int] = ...) -> None: ...
 
 class OffsetRange(_message.Message):
     __slots__ = ("first", "next")

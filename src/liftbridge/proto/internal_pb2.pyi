@@ -275,7 +275,7 @@ class PurgeStream(_message.Message):
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[_Union[Purge, _Mapping]]] = ...) -> None: ...
 
 class EraseMessages(_message.Message):
-    __slots__ = ("name", "stream_id", "partition", "offsets", "leader_epoch", "confirmed", "confirmed_by", "ids", "keys", "whole_keys", "keeps_earlier")
+    __slots__ = ("name", "stream_id", "partition", "offsets", "leader_epoch", "confirmed", "confirmed_by", "ids", "keys", "whole_keys", "keeps_earlier", "inherited")
     NAME_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -287,6 +287,7 @@ class EraseMessages(_message.Message):
     KEYS_FIELD_NUMBER: _ClassVar[int]
     WHOLE_KEYS_FIELD_NUMBER: _ClassVar[int]
     KEEPS_EARLIER_FIELD_NUMBER: _ClassVar[int]
+    INHERITED_FIELD_NUMBER: _ClassVar[int]
     name: str
     stream_id: bytes
     partition: int
@@ -298,7 +299,8 @@ class EraseMessages(_message.Message):
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     whole_keys: bytes
     keeps_earlier: bool
-    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ..., confirmed: _Optional[int] = ..., confirmed_by: _Optional[_Iterable[str]] = ..., ids: _Optional[_Iterable[bytes]] = ..., keys: _Optional[_Iterable[bytes]] = ..., whole_keys: _Optional[bytes] = ..., keeps_earlier: bool = ...) -> None: ...
+    inherited: bytes
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ..., confirmed: _Optional[int] = ..., confirmed_by: _Optional[_Iterable[str]] = ..., ids: _Optional[_Iterable[bytes]] = ..., keys: _Optional[_Iterable[bytes]] = ..., whole_keys: _Optional[bytes] = ..., keeps_earlier: bool = ..., inherited: _Optional[bytes] = ...) -> None: ...
 
 class Deletions(_message.Message):
     __slots__ = ("clean", "since_ns", "removed", "expired_ns")
@@ -745,7 +747,7 @@ class BrokerRecord(_message.Message):
     def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., broker_epoch: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., zone: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., state: _Optional[int] = ..., node_id: _Optional[int] = ..., drained: bool = ..., removing: bool = ..., machine: _Optional[str] = ..., unfit: bool = ..., impairment: _Optional[int] = ...) -> None: ...
 
 class PartitionState(_message.Message):
-    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids", "given_up", "erased_keys", "deletions", "gaps", "erased_earlier", "erased_whole_keys")
+    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids", "given_up", "erased_keys", "deletions", "gaps", "erased_earlier", "erased_whole_keys", "erased_inherited")
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     ISR_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -775,6 +777,7 @@ class PartitionState(_message.Message):
     GAPS_FIELD_NUMBER: _ClassVar[int]
     ERASED_EARLIER_FIELD_NUMBER: _ClassVar[int]
     ERASED_WHOLE_KEYS_FIELD_NUMBER: _ClassVar[int]
+    ERASED_INHERITED_FIELD_NUMBER: _ClassVar[int]
     replicas: _containers.RepeatedScalarFieldContainer[str]
     isr: _containers.RepeatedScalarFieldContainer[str]
     leader: str
@@ -804,7 +807,8 @@ class PartitionState(_message.Message):
     gaps: NatsGaps
     erased_earlier: bytes
     erased_whole_keys: bytes
-    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., erased_keys: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Union[Deletions, _Mapping]] = ..., gaps: _Optional[_Union[NatsGaps, _Mapping]] = ..., erased_earlier: _Optional[bytes] = ..., erased_whole_keys: _Optional[bytes] = ...) -> None: ...
+    erased_inherited: bytes
+    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., erased_keys: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Union[Deletions, _Mapping]] = ..., gaps: _Optional[_Union[NatsGaps, _Mapping]] = ..., erased_earlier: _Optional[bytes] = ..., erased_whole_keys: _Optional[bytes] = ..., erased_inherited: _Optional[bytes] = ...) -> None: ...
 
 class StreamState(_message.Message):
     __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas", "key_fence", "earlier_counts", "skips")
@@ -1510,7 +1514,7 @@ class ExplainQuestion(_message.Message):
     def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ErasurePlan(_message.Message):
-    __slots__ = ("leads", "leader_epoch", "high_watermark", "empty", "refusal", "ids", "keys")
+    __slots__ = ("leads", "leader_epoch", "high_watermark", "empty", "refusal", "ids", "keys", "inherited")
     LEADS_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
@@ -1518,6 +1522,7 @@ class ErasurePlan(_message.Message):
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     IDS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
+    INHERITED_FIELD_NUMBER: _ClassVar[int]
     leads: bool
     leader_epoch: int
     high_watermark: int
@@ -1525,7 +1530,8 @@ class ErasurePlan(_message.Message):
     refusal: str
     ids: _containers.RepeatedScalarFieldContainer[bytes]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, leads: bool = ..., leader_epoch: _Optional[int] = ..., high_watermark: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., refusal: _Optional[str] = ..., ids: _Optional[_Iterable[bytes]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    inherited: bytes
+    def __init__(self, leads: bool = ..., leader_epoch: _Optional[int] = ..., high_watermark: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., refusal: _Optional[str] = ..., ids: _Optional[_Iterable[bytes]] = ..., keys: _Optional[_Iterable[bytes]] = ..., inherited: _Optional[bytes] = ...) -> None: ...
 
 class KeyCheckQuestion(_message.Message):
     __slots__ = ("stream_id", "partitions", "applied")
