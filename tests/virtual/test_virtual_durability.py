@@ -111,6 +111,17 @@ async def test_leader_ack_waits_for_the_commit(cluster, how):
 
 
 @scenario
+async def test_metadata_of_a_follower_counts_an_acked_message_as_committed(cluster):
+    await form_quiet(cluster, REQUIRED)
+    await create("s1")
+    await choose_leader(cluster, "s1")
+    cluster.network.delay("s1", ["s2"], 0.02)
+    for _ in range(3):
+        ack = await send("s1", b"x", ackPolicy=api_pb2.LEADER)
+        assert (await described("s2")).highWatermark == ack.offset
+
+
+@scenario
 async def test_single_copy_is_not_acked(cluster):
     await form_quiet(cluster, REQUIRED, size=5)
     await create("s1")

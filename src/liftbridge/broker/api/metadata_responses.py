@@ -25,7 +25,7 @@ import trio
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.connections.own_addresses import Address, AdvertisedAddresses
-from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.features import NUMBERS_LEVEL
@@ -37,6 +37,10 @@ from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 
 # How many partitions are checked before yielding to other tasks. This takes about 1 ms if few have changed.
 PARTITIONS_PER_SLICE = 512
+
+# The longest wait for the high watermarks that leaders are about to send. It is short, because clients also
+# ask for the metadata when a leader has failed.
+WATERMARK_TIMEOUT = 0.1
 
 # Concurrent requests for all metadata share one response per advertised address and client network. This
 # limits the number of such responses.
@@ -167,8 +171,30 @@ class MetadataResponseBuilder:
         ordinary[self._server_id] = own
         return {server: self._external.address(server, network) or each for server, each in ordinary.items()}
 
+    async def _learn_commits(self, names: Sequence[str]) -> None:
+        """Wait briefly until the followers of replicated streams here know that their messages are committed.
+
+        A leader sends its acks before the high watermark. Without this wait, a follower would report a
+        message as not committed to the publisher that has just been promised the opposite.
+        """
+        streams = (self._state.streams.get(name) for name in names)
+        tails = [
+            (replica, replica.replica_log.newest_offset)
+            for stream in streams
+            if stream is not None and stream.settings.is_replicated
+            for replica in self._streams.of_stream(stream.name)
+            if replica.replica_log.high_watermark < replica.replica_log.newest_offset
+        ]
+        if not tails:
+            return
+        with trio.move_on_after(WATERMARK_TIMEOUT):
+            for replica, newest in tails:
+                while replica.state is ReplicaState.FOLLOWING and replica.replica_log.high_watermark < newest:
+                    await replica.waiters.wait()
+
     async def _describe_streams(self, names: Sequence[str]) -> list[bytes]:
         """Return the encoded `StreamMetadata` entry of each named stream."""
+        await self._learn_commits(names)
         entries = []
         checked = 0
         async with self._encoding:
