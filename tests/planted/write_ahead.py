@@ -41,7 +41,7 @@ WRITE_AHEAD = (
     ),
     Bug(
         "commands-ignore-the-write-ahead-log",
-        [Edit("broker/datadir/write_ahead.py", "if not power_may_be_lost(data_dir):", "if True:")],
+        [Edit("broker/datadir/offline.py", "    if write_ahead.needs_replay:", "    if False:")],
         LIFE_CYCLE,
     ),
 )

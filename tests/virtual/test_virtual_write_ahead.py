@@ -113,7 +113,7 @@ async def test_missing_file_is_reported(cluster):
     path = await fill(cluster)
     directory = lose_power(cluster)
     path.unlink()
-    for action, expected in (("verify", 2), ("repair", 1)):
+    for action, expected in (("verify", 1), ("dump", 2), ("repair", 1)):
         status, output = run_log(action, directory)
         assert status == expected and "because it is missing" in output and "--accept-loss" in output
     await start(cluster, "s1")
@@ -172,7 +172,7 @@ async def test_replay_waits_for_a_failing_disk(cluster):
     await wait_log("s1", "It is kept")
     await trio.sleep(3)
     assert path.exists()
-    assert (path.parent / "boot").read_bytes() == boot  # so that the commands still check the file
+    assert (path.parent / "boot").read_bytes() == boot  # so that the next start knows of the power failure
     cluster.disks["s1"].repair()
     await check_messages()
     assert not path.exists()

@@ -32,9 +32,9 @@ from liftbridge.broker.datadir.identity import (
     DataDirectoryError,
 )
 from liftbridge.broker.datadir.manifest import complete_migration
+from liftbridge.broker.datadir.offline import OfflineDirectory, OfflineDirectoryError, Purpose
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
-from liftbridge.broker.datadir.write_ahead import replay_and_delete, replay_and_keep
 from liftbridge.broker.metadata.initial_journal import (
     create_journal_from,
     expected_refill,
@@ -63,10 +63,12 @@ def planned_recovery(path: Path, note: Callable[[str], None]) -> Iterator[Cluste
             raise CommandError(f"{path} is not the data directory of a server; name its `data.dir`")
         if (owner := files[0].stat().st_uid) != os.geteuid():
             raise CommandError(f"run this as user {owner}, who owns {files[0]} and has to read the new files")
+        directory = OfflineDirectory.open(path, Purpose.CHANGE)
+        directory.check_writable()
         with closing(DataDirectory.open(path)) as data:
             finish_replacement(data)
-            yield ClusterRecovery(data, note)
-    except DataDirectoryError as error:
+            yield ClusterRecovery(directory, data, note)
+    except (DataDirectoryError, OfflineDirectoryError) as error:
         raise CommandError(str(error)) from error
     except (JournalError, OSError) as error:
         raise CommandError(f"{error}; fix the cause, and run the command again") from error
@@ -81,7 +83,8 @@ class ClusterRecovery:
         losses: for each partition that may lack committed messages, "missing" or "incomplete", and why.
     """
 
-    def __init__(self, data: DataDirectory, note: Callable[[str], None]) -> None:
+    def __init__(self, directory: OfflineDirectory, data: DataDirectory, note: Callable[[str], None]) -> None:
+        self._directory = directory
         self._data = data
         self.server_id = data.server_id
         self._files = ReplicaDirectoryManager(data.path / "streams", data.server_id)
@@ -99,7 +102,7 @@ class ClusterRecovery:
             for each in self.state.brokers.values()
             if each.id != self.server_id and each.state is not BrokerState.REMOVED
         }
-        self._write_ahead_damage = replay_and_keep(data.path, data.manifest)
+        self._write_ahead_damage = directory.replay_and_keep(data.manifest)
         self.losses = dict(self._find_losses())
         self._read = StoredConsumerState(data.path, self.state, note).read_offsets(self.losses)
 
@@ -119,7 +122,7 @@ class ClusterRecovery:
                     yield where, ("incomplete", f"this server was catching up, because {refill}")
                 elif rebooted and not stream.guarantees.synced:
                     yield where, ("incomplete", "a reboot may have lost messages that were not synced")
-                elif rebooted and self._write_ahead_damage:
+                elif self._write_ahead_damage:
                     yield where, ("incomplete", "the write-ahead log is missing or damaged")
 
     def _lacks_committed(self, where: PartitionKey) -> bool:
@@ -133,7 +136,7 @@ class ClusterRecovery:
     def apply(self) -> Path:
         """Replace the metadata. Returns the directory with the old metadata."""
         data = self._data
-        replay_and_delete(data.path, data.manifest)
+        self._directory.replay_and_delete(data.manifest)
         node_id = new_node_id()
         state = recovered_state(self.state, self.server_id, self.cluster_id, node_id, self._read)
         old = swap_metadata(data, lambda new: create_journal_from(new, state, self.cluster_id, node_id))

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
-from liftbridge.broker.datadir.write_ahead import why_incomplete
+from liftbridge.broker.datadir.offline import OfflineDirectory, OfflineDirectoryError, Purpose
 from liftbridge.broker.metadata.journal_format import JournalError
 from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.client._tables.query import TableQuery
@@ -38,8 +38,7 @@ class DataDirectorySource:
         self._now = time.time_ns()  # expiry is evaluated at this time, so all queries see the same rows
         self._ranges: dict[PartitionSegmentReader, range] = {}
         with _table_errors(path):
-            if problem := why_incomplete(path):
-                raise TableError(problem)
+            OfflineDirectory.open(path, Purpose.READ)
             directory, purged, self.shares_subjects = _find_stream(path, query.stream)
             self.partition_count = len(purged)
             for number in query.chosen(purged):
@@ -92,6 +91,8 @@ class DataDirectorySource:
 def _table_errors(path: Path) -> Iterator[None]:
     try:
         yield
+    except OfflineDirectoryError as error:
+        raise TableError(str(error)) from error
     except OSError as error:
         text = (
             f"{error.filename or path} cannot be read: {error.strerror}; run this as the user of the server"

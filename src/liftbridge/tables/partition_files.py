@@ -46,11 +46,15 @@ class PartitionSegmentReader:
 
     def offsets(self) -> range:
         """Return the current offset range of the log."""
+        promised = promise_of(self.directory) or ManifestEntry()  # first, because a running server raises it
         while files := self._listed():
             last = max(files)
             with suppress(_SegmentRemovedError):
                 segment = self._open(files[last], last, None)
-                return range(self._start(files), last if segment is None else segment.next_offset)
+                end = last if segment is None else segment.next_offset
+                if end < promised.committed:
+                    raise LogError(f"the messages from offset {end} on were committed, and are missing")
+                return range(self._start(files), end)
         raise LogError("the partition directory has no segment files")
 
     def read(self, span: PartitionScanCursor, now: int) -> Iterator[bytearray | range]:

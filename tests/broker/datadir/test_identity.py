@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import stat
 import subprocess
 import sys
@@ -222,6 +223,18 @@ def test_reboot_is_detected(tmp_path):
     assert power_may_be_lost(tmp_path)
     (tmp_path / BOOT_FILE).write_bytes(b"\xff\0")
     assert power_may_be_lost(tmp_path)
+
+
+def test_copy_of_a_directory_counts_as_a_loss_of_power(tmp_path):
+    (tmp_path / "original").mkdir()
+    remember_boot(tmp_path / "original")
+    assert power_may_be_lost(shutil.copytree(tmp_path / "original", tmp_path / "copy"))
+    assert power_may_be_lost((tmp_path / "original").rename(tmp_path / "moved")) == (not boot_id())
+
+
+def test_boot_file_of_an_earlier_release_is_understood(tmp_path):
+    (tmp_path / BOOT_FILE).write_text(boot_id())
+    assert power_may_be_lost(tmp_path) == (not boot_id())
 
 
 def test_directory_opens_on_a_full_disk(tmp_path, monkeypatch):

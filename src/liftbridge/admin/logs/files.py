@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import uuid
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
 from pathlib import Path
 
 from liftbridge._log import BatchCodec
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.logs import LOG_DIRECTORIES
-from liftbridge.broker.datadir.identity import LOCK_FILE
 from liftbridge.broker.datadir.manifest import (
     complete_migration,
-    load_manifest,
     mark_unrecorded,
     promised_logs,
 )
+from liftbridge.broker.datadir.offline import OfflineDirectory, Purpose
 from liftbridge.broker.datadir.revision import server_id_in
-from liftbridge.broker.datadir.write_ahead import check_write_ahead, replay_and_delete, why_incomplete
 from liftbridge.broker.metadata.journal import JournalError
 from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.core.metadata.model import StreamRecord
@@ -92,28 +88,15 @@ def _is_uuid(name: str) -> bool:
     return True
 
 
-def has_server(partition: Path) -> bool:
-    """Guess whether a server is running on the data directory that contains the partition.
+def open_directory_of(logs: Sequence[Path], purpose: Purpose) -> OfflineDirectory:
+    """Open the data directory around the result of `find_partitions`. Raises OfflineDirectoryError, OSError.
 
-    This does not try to acquire the directory's lock, because holding it even briefly could make a starting
-    server fail. A wrong guess is harmless: it only affects whether an unfinished write is reported.
+    Logs that were copied out of their data directory are used as they are.
     """
-    lock = partition.absolute().parent.parent.parent / LOCK_FILE
-    try:
-        process = int(lock.read_text())
-        inode = lock.stat().st_ino
-        os.kill(process, 0)
-    except PermissionError:
-        return True
-    except (OSError, ValueError, OverflowError):
-        return False
-    try:
-        locks = Path("/proc/locks").read_text().splitlines()
-    except OSError:
-        return True  # not Linux; the process exists, though its pid may have been reused
-    return any(
-        f" {process} " in line and line.split()[5].endswith(f":{inode}") for line in locks if "FLOCK" in line
-    )
+    # The path may have `..`, or be a link to the log. The log may also be a link to another disk.
+    paths = (partition_directory(logs[0]), partition_directory(logs[0].resolve()))
+    in_place = [each for each in paths if log_key(each) and each.parents[1].name == "streams"]
+    return OfflineDirectory.open((in_place or paths)[0].parent.parent.parent, purpose, logs)
 
 
 def read_records(
@@ -182,42 +165,21 @@ def _decrypt_records(batch: InspectedBatch, codec: BatchCodec) -> Iterator[Parse
     return parse_records(header, body)
 
 
-def _data_directories(logs: Sequence[Path]) -> set[Path]:
-    return {each.parents[2] for each in map(partition_directory, logs) if log_key(each)}
+def repair_partition(
+    directory: OfflineDirectory, partition: Path, inspector: LogInspector
+) -> Sequence[RepairedSegment]:
+    """Discard the damaged messages of a log that `inspector` has read.
 
-
-def check_replayed(logs: Sequence[Path]) -> None:
-    """Raise CommandError if the logs may lack messages that were acked through the write-ahead log."""
-    for data_dir in _data_directories(logs):
-        if problem := why_incomplete(data_dir):
-            raise CommandError(problem)
-
-
-def pending_replays(logs: Sequence[Path]) -> dict[Path, str]:
-    """Return the data directories whose write-ahead log needs a replay, each with its damage or ""."""
-    statuses = {data_dir: check_write_ahead(data_dir) for data_dir in _data_directories(logs)}
-    return {data_dir: status.damage for data_dir, status in statuses.items() if status.needs_replay}
-
-
-def replay_for_repair(data_dirs: Collection[Path]) -> None:
-    """Replay and delete the write-ahead log of each data directory. Raises CommandError."""
-    for data_dir in data_dirs:
-        with _lock_data_directory(data_dir):
-            replay_and_delete(data_dir, load_manifest(data_dir))
-
-
-def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[RepairedSegment]:
-    """Discard the damaged messages of a log that `inspector` has read. Raises CommandError."""
+    Raises CommandError and OfflineDirectoryError.
+    """
     if inspector.stream_id is None or inspector.partition is None:
         raise CommandError(
             f"{partition}: no segment header identifies the stream; restore one segment file from a copy"
         )
     key = (inspector.stream_id, inspector.partition)
-    data_dir = partition.absolute().parent.parent.parent
-    with _lock_data_directory(data_dir):
-        manifest = load_manifest(data_dir)
+    data_dir = directory.path
+    with directory.locked() as manifest:
         streams = _stored_streams(data_dir)
-        replay_and_delete(data_dir, manifest)
         is_in_place = log_key(partition.absolute()) == key
         entry = manifest.get(key) if is_in_place else None
         # Without the metadata, leave the decision to the server that the manifest belongs to.
@@ -249,21 +211,3 @@ def _stored_streams(data_dir: Path) -> Collection[StreamRecord] | None:
         return read_stored_state(data_dir)[1].streams.values()
     except (JournalError, OSError):
         return None
-
-
-@contextmanager
-def _lock_data_directory(data_dir: Path) -> Iterator[None]:
-    """Hold the lock of a data directory, if it has one, so that no server can start."""
-    lock = data_dir / LOCK_FILE
-    if not lock.exists():
-        yield
-        return
-    descriptor = os.open(lock, os.O_RDWR | os.O_CLOEXEC)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            raise CommandError(f"a server runs on {lock.parent}; stop it, then repair the log") from error
-        yield
-    finally:
-        os.close(descriptor)

@@ -49,10 +49,12 @@ from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER
 class LogRestorer:
     """A restore of partition directories of one stream, from `offset` on."""
 
-    def __init__(self, partitions: Sequence[Path], offset: int, reporter: BackupReporter) -> None:
+    def __init__(
+        self, data_dir: Path, partitions: Sequence[Path], offset: int, reporter: BackupReporter
+    ) -> None:
         self._logs = {int(partition_directory(each).name): each.absolute() for each in partitions}
         self._directory = partition_directory(partitions[0]).parent
-        self._data_dir = self._directory.parent.parent
+        self._data_dir = data_dir
         self._offset = offset
         self._reporter = reporter
         self._read: Mapping[PartitionKey, int] = {}

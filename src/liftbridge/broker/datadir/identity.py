@@ -23,6 +23,7 @@ import re
 import secrets
 import string
 import uuid
+from contextlib import suppress
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -31,6 +32,7 @@ from liftbridge._log import crc32c
 from liftbridge.broker.datadir.format_version import NewerFormatError, read_format_version
 from liftbridge.broker.datadir.manifest import load_manifest
 from liftbridge.broker.datadir.revision import server_id_in
+from liftbridge.broker.datadir.write_ahead import notice_lost_page_cache
 from liftbridge.log.manifest import MANIFEST_FILE, Manifest
 from liftbridge.proto import internal_pb2
 from liftbridge.util.durable_files import (
@@ -111,6 +113,8 @@ class DataDirectory:
         except BaseException:
             os.close(lock)
             raise
+        with suppress(OSError):  # the replay reports a file that cannot be read
+            notice_lost_page_cache(path)
         return cls(path, lock, server_id, cluster_id, format_version, hook)
 
     def join_cluster(self, cluster_id: uuid.UUID) -> None:

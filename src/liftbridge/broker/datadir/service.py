@@ -28,7 +28,7 @@ logger = logging.getLogger("liftbridge")
 
 
 class StorageService(BaseServerService):
-    """The storage service. `power_lost` is whether the machine may have rebooted since the last run."""
+    """The storage service. `power_lost` is whether unsynced data of the last run may be lost."""
 
     clock: ClockJumpDetector
     power_lost: bool
@@ -55,7 +55,7 @@ class StorageService(BaseServerService):
         for role in (self.flusher, self.space):
             await self.tasks.start(role.run)
         self.power_lost = await trio.to_thread.run_sync(power_may_be_lost, self._path)
-        if self.power_lost and self.write_ahead.damage:
+        if self.write_ahead.damage:
             self._loss_shown_until = trio.current_time() + LOSS_SHOWN_SECONDS
 
     async def stop(self) -> None:
@@ -127,10 +127,9 @@ class StorageService(BaseServerService):
         if trio.current_time() < self._loss_shown_until:
             yield ServerProblem(
                 "write_ahead_lost",
-                "the machine has lost power, and the write-ahead log could not be replayed completely, "
-                f"because {self.write_ahead.damage}",
-                "partitions without another replica may lack their last acked messages, so publish those "
-                "again, and check the disk",
+                f"the write-ahead log could not be replayed completely, because {self.write_ahead.damage}",
+                "after a power failure or in a snapshot, partitions without another replica may lack their "
+                "last acked messages, so publish those again, and check the disk",
             )
 
     def add_metrics(self, metrics: MetricFamilies) -> None:

@@ -10,13 +10,14 @@ from __future__ import annotations
 import argparse
 import base64
 import json
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from pathlib import Path
 
-from liftbridge.admin.logs.files import has_server
 from liftbridge.broker.datadir.manifest import promise_of
+from liftbridge.broker.datadir.offline import OfflineDirectory
 from liftbridge.cli.logs import DAMAGED, INTACT
 from liftbridge.log.inspect import (
     InspectedBatch,
@@ -342,11 +343,11 @@ def _bytes_as_json(data: bytes | None) -> dict[str, str] | None:
     return document
 
 
-def dump_all(options: argparse.Namespace, partitions: list[Path]) -> int:
+def dump_all(options: argparse.Namespace, directory: OfflineDirectory, partitions: Sequence[Path]) -> int:
     settings = LogDumpOptions(
         options.offset, options.count, options.values, options.batches_only, options.index, options.json
     )
     damaged = False
     for partition in partitions:
-        damaged |= dump(partition, has_server(partition), settings)
+        damaged |= dump(partition, directory.has_server, settings)
     return DAMAGED if damaged else INTACT

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
@@ -23,6 +23,9 @@ from liftbridge.cli.common.parsing import CommandParser, argument, integer
 from liftbridge.cli.common.session import add_connection, add_connection_settings, add_json, completes, run
 from liftbridge.cli.logs import INTACT, UNUSABLE
 from liftbridge.cli.transfer.restore import add_overrides, restore_choices
+
+if TYPE_CHECKING:
+    from liftbridge.broker.datadir.offline import OfflineDirectory
 
 _VERIFY_HELP = """Check every file of the logs under DIR. For each problem, report its location, the affected
 offsets, its meaning and the next step. Nothing is modified, and a server may be running."""
@@ -129,23 +132,28 @@ def _natural(text: str) -> int:
 
 
 def _run(action: str, options: argparse.Namespace) -> int:
-    from liftbridge.admin.logs.files import check_replayed, find_partitions
+    from liftbridge.admin.logs.files import find_partitions, open_directory_of
+    from liftbridge.broker.datadir.offline import OfflineDirectoryError, Purpose
     from liftbridge.cli.logs.dump import dump_all
     from liftbridge.cli.logs.repair import repair_all
     from liftbridge.cli.logs.verify import verify_all
 
-    actions = {"verify": verify_all, "dump": dump_all, "repair": repair_all, "restore": _restore}
+    actions = {
+        "verify": (verify_all, Purpose.VERIFY),
+        "dump": (dump_all, Purpose.READ),
+        "repair": (repair_all, Purpose.CHANGE),
+        "restore": (_restore, Purpose.READ),
+    }
+    perform, purpose = actions[action]
     try:
-        partitions = find_partitions(options.directory, with_missing=action in ("verify", "repair"))
-        if action != "repair":
-            check_replayed(partitions)
-        status = actions[action](options, partitions)
+        partitions = find_partitions(options.directory, with_missing=purpose is not Purpose.READ)
+        status = perform(options, open_directory_of(partitions, purpose), partitions)
         sys.stdout.flush()
     except BrokenPipeError:
         # The reader of the output has exited. Keep Python's flush at exit from failing again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return INTACT
-    except CommandError as error:
+    except (CommandError, OfflineDirectoryError) as error:
         text = str(error)
     except OSError as error:
         text = f"{error.filename}: {error.strerror}; run this as the user of the server, or check the path"
@@ -157,14 +165,14 @@ def _run(action: str, options: argparse.Namespace) -> int:
     return UNUSABLE
 
 
-def _restore(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
+def _restore(options: argparse.Namespace, directory: OfflineDirectory, partitions: Sequence[Path]) -> int:
     from liftbridge.admin.logs.restore import LogRestorer
 
     async def restore(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
         if len({path.absolute().parent for path in partitions}) > 1:
             text = f"{options.directory} has several streams; name the directory of one of them"
             raise CommandError(text, ExitStatus.USAGE)
-        restorer = LogRestorer(partitions, options.offset, TerminalReporter())
+        restorer = LogRestorer(directory.path, partitions, options.offset, TerminalReporter())
         choices = restore_choices(options, name=options.stream, what="copy")
         total = await restorer.run(client, choices, options.timeout)
         output.result(

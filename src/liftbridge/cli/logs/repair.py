@@ -1,6 +1,7 @@
 """`liftbridge log repair`: discards the damaged parts of the logs in a directory.
 
-Without `--accept-loss`, the command only lists what would be lost, after any replay of the write-ahead log.
+Without `--accept-loss`, the command only lists what would be lost, after it has completed what loses
+nothing: a replay of the write-ahead log, and the shift of a segment.
 """
 
 from __future__ import annotations
@@ -11,8 +12,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from liftbridge.admin.logs.files import pending_replays, repair_partition, replay_for_repair
+from liftbridge.admin.logs.files import repair_partition
 from liftbridge.broker.datadir.manifest import promise_of
+from liftbridge.broker.datadir.offline import Obstacle, OfflineDirectory
 from liftbridge.cli.common.output import note
 from liftbridge.cli.logs.dump import finding_as_text
 from liftbridge.log import DamagedLogRange
@@ -25,25 +27,23 @@ _OTHER_REPLICAS = (
 )
 
 
-def repair_all(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
-    """Repair the logs or list their damage, and return the exit status. Raises CommandError or OSError."""
+def repair_all(options: argparse.Namespace, directory: OfflineDirectory, partitions: Sequence[Path]) -> int:
+    """Repair the logs or list their damage, and return the exit status.
+
+    Raises CommandError, OfflineDirectoryError and OSError.
+    """
     left = is_pending = False
-    replays = pending_replays(partitions)
-    if (loss := "\n".join(filter(None, replays.values()))) and not options.accept_loss:
-        note(loss)
+    if directory.write_ahead.damage and not options.accept_loss:
+        note("; ".join(directory.describe(Obstacle.LOST)))
         return 1
-    if replays:
-        replay_for_repair(replays)
-        note(
-            "the write-ahead log is given up; any log of this server may lack its last messages"
-            if loss
-            else "the write-ahead log has been replayed into the logs"
-        )
+    if directory.is_unfinished:
+        with directory.locked():
+            _note_completed(directory)
     for partition in partitions:
         inspector = LogInspector(partition, promised=promise_of(partition))
         damage = [item for item in inspector.items() if isinstance(item, InspectionFinding) and item.damage]
         if damage and options.accept_loss:
-            repaired = repair_partition(partition, inspector)
+            repaired = repair_partition(directory, partition, inspector)
             _print_repaired(partition, repaired, options.json)
             is_pending |= not all(each.is_rewritten for each in repaired)
         elif damage:
@@ -55,6 +55,15 @@ def repair_all(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
         sys.stdout.flush()
         note(_OTHER_REPLICAS)
     return int(left)
+
+
+def _note_completed(directory: OfflineDirectory) -> None:
+    if directory.write_ahead.damage:
+        note("the write-ahead log is given up; any log of this server may lack its last messages")
+    elif directory.write_ahead.needs_replay:
+        note("the write-ahead log has been replayed into the logs")
+    for log in directory.shifting:
+        note(f"the first segment of {log} has been shortened, as retention had begun to do")
 
 
 def _print_damage(partition: Path, damage: Sequence[InspectionFinding], as_json: bool) -> None:

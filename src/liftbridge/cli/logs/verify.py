@@ -17,8 +17,9 @@ from pathlib import Path
 from liftbridge import client as lc
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.logs.comparison import LogComparisonResult, OffsetRanges, compare_partition
-from liftbridge.admin.logs.files import has_server, partition_directory
+from liftbridge.admin.logs.files import partition_directory
 from liftbridge.broker.datadir.manifest import promise_of
+from liftbridge.broker.datadir.offline import Obstacle, OfflineDirectory
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
 from liftbridge.cli.logs import DAMAGED, INTACT, UNUSABLE
@@ -26,6 +27,7 @@ from liftbridge.cli.logs.dump import finding_as_json, finding_as_text, size_as_t
 from liftbridge.log.files import SEGMENT_SUFFIX
 from liftbridge.log.inspect import InspectionFinding, LogInspector
 from liftbridge.log.layout import HEADER_BLOCK
+from liftbridge.log.write_ahead_file import WRITE_AHEAD_FILE
 from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
@@ -33,27 +35,42 @@ MAX_FINDINGS = 1000  # kept per partition; further findings are only counted
 LIVE_ATTEMPTS = 3  # a running server's write can look like damage, so such a log is read again
 
 
-def verify_all(options: argparse.Namespace, partitions: list[Path]) -> int:
+def verify_all(options: argparse.Namespace, directory: OfflineDirectory, partitions: Sequence[Path]) -> int:
     damaged = 0
     for number, partition in enumerate(partitions, 1):
-        live = has_server(partition)
-        inspector, findings, damage = _inspect(partition, live, f"{number} of {len(partitions)}")
+        inspector, findings, damage = _inspect(
+            partition, directory.has_server, f"{number} of {len(partitions)}"
+        )
         damaged += damage > 0
         if options.json:
             print(json.dumps(_partition_as_json(inspector, findings, damage)))
         else:
             _print_partition(inspector, findings, damage, options.quiet)
-    if options.json:
-        print(json.dumps({"type": "total", "partitions": len(partitions), "damaged": damaged}))
-    elif not options.quiet:
-        print(f"{counted(len(partitions), 'partition')} verified, {damaged or 'none'} with damage")
+    _print_total(options, directory, len(partitions), damaged)
     if options.server:
         sys.stdout.flush()
         failed, same = compare(options, partitions)
         if failed:
             return UNUSABLE
         damaged += not same
-    return DAMAGED if damaged else INTACT
+    return DAMAGED if damaged or directory.write_ahead.damage else INTACT
+
+
+def _print_total(options: argparse.Namespace, directory: OfflineDirectory, count: int, damaged: int) -> None:
+    """Print the number of partitions, and the damage that belongs to none of them."""
+    findings = []
+    if directory.write_ahead.damage:
+        path = directory.path / WRITE_AHEAD_FILE
+        findings.append(InspectionFinding("write-ahead", True, path, *directory.describe(Obstacle.LOST)))
+    if options.json:
+        total = {"type": "total", "partitions": count, "damaged": damaged}
+        print(json.dumps(total | ({"findings": [*map(finding_as_json, findings)]} if findings else {})))
+        return
+    if not options.quiet:
+        print(f"{counted(count, 'partition')} verified, {damaged or 'none'} with damage")
+    for finding in findings:
+        print(f"{directory.path}: DAMAGED")
+        print(f"  {finding_as_text(finding, directory.path)}\n    -> {finding.advice}")
 
 
 def _inspect(partition: Path, live: bool, label: str) -> tuple[LogInspector, list[InspectionFinding], int]:
