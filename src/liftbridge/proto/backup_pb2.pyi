@@ -274,7 +274,7 @@ class ErasedInStream(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., created: _Optional[int] = ..., last_backup: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[ErasedInPartition, _Mapping]]] = ...) -> None: ...
 
 class ErasedInPartition(_message.Message):
-    __slots__ = ("partition", "count", "offsets", "keys", "unknown_below", "latest", "inherited", "first_offset")
+    __slots__ = ("partition", "count", "offsets", "keys", "unknown_below", "latest", "inherited", "first_offset", "truncations")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
@@ -283,6 +283,7 @@ class ErasedInPartition(_message.Message):
     LATEST_FIELD_NUMBER: _ClassVar[int]
     INHERITED_FIELD_NUMBER: _ClassVar[int]
     FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    TRUNCATIONS_FIELD_NUMBER: _ClassVar[int]
     partition: int
     count: int
     offsets: _containers.RepeatedCompositeFieldContainer[OffsetRange]
@@ -291,7 +292,8 @@ class ErasedInPartition(_message.Message):
     latest: Erasures
     inherited: bytes
     first_offset: int
-    def __init__(self, partition: _Optional[int] = ..., count: _Optional[int] = ..., offsets: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., keys: _Optional[bytes] = ..., unknown_below: _Optional[int] = ..., latest: _Optional[_Union[Erasures, _Mapping]] = ..., inherited: _Optional[bytes] = ..., first_offset: _Optional[int] = ...) -> None: ...
+    truncations: int
+    def __init__(self, partition: _Optional[int] = ..., count: _Optional[int] = ..., offsets: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., keys: _Optional[bytes] = ..., unknown_below: _Optional[int] = ..., latest: _Optional[_Union[Erasures, _Mapping]] = ..., inherited: _Optional[bytes] = ..., first_offset: _Optional[int] = ..., truncations: _Optional[int] = ...) -> None: ...
 
 class OffsetRange(_message.Message):
     __slots__ = ("first", "next")
