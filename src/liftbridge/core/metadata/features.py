@@ -105,8 +105,8 @@ GAPS_LEVEL = 8
 GROUPS_LEVEL = 9
 # From this level on, a broker that is slow or cannot store messages leaves the in-sync replicas.
 IMPAIRMENTS_LEVEL = 9
-# From this level on, recovery completes the shift of a segment (`log/segment_shift.py`).
-SHIFT_LEVEL = 9
+# From this level on, recovery completes a shift whose progress is in a note (`log/segment_shift.py`).
+SHIFT_LEVEL = 10
 # From this level on, a server replays its write-ahead log (`log/write_ahead.py`).
 WRITE_AHEAD_LEVEL = 9
 # Servers of this level accept compressed frames of forwarded messages.
