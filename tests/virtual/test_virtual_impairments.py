@@ -23,7 +23,6 @@ from virtual_cluster.steps import (
 )
 from virtual_cluster.world import world
 
-from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.messages import subscribe
 from liftbridge.client import AckPolicy, Move, PublishError, StatusCode
@@ -46,21 +45,6 @@ async def wait_in_sync(client, *names):
 async def causes_of(client, name):
     (broker,) = (each for each in (await client.cluster.status()).brokers if each.id == name)
     return [problem.cause for problem in broker.problems]
-
-
-def watch_steps_aside(cluster, name):
-    """Return a server's lease, and a list of whether it was valid when the server asked to give up work."""
-    with cluster.inside(name) as services:
-        member, controller = services[ClusterService].cluster, services[ClusterService].controller
-    register, was_valid = controller.register, []
-
-    async def watched(*arguments, **options):
-        if member.registration.is_stepping_aside():
-            was_valid.append(member.lease.is_valid(trio.current_time()))
-        await register(*arguments, **options)
-
-    controller.register = watched
-    return member.lease, was_valid
 
 
 @pytest.mark.parametrize(
@@ -122,7 +106,6 @@ async def test_slow_server_returns_while_another_one_is_down(cluster):
     leader = await prepare(cluster)
     slow, other = cluster.others(leader)
     acked = []
-    lease, was_valid = watch_steps_aside(cluster, slow)
     async with cluster.client(leader) as client, trio.open_nursery() as tasks:
         tasks.start_soon(keep_publishing, client, acked)
         cluster.disks[slow].slow_down(0.3)
@@ -134,9 +117,6 @@ async def test_slow_server_returns_while_another_one_is_down(cluster):
         cluster.start(other)
         with within(30, f"{slow} is out again"):
             await wait_in_sync(client, leader, other)
-        assert len(was_valid) >= 2 and not any(was_valid), was_valid
-        with within(3, f"{slow} has its lease again"), cluster.inside(slow):
-            await until(lambda: lease.is_valid(trio.current_time()))
         tasks.cancel_scope.cancel()
 
 

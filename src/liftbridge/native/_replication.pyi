@@ -112,6 +112,8 @@ class HighestAckableOffsets:
     all: int = -1
 
 class AckLimitTracker:
+    @property
+    def leader(self) -> int: ...
     def __init__(self, unclean: bool) -> None: ...
     def close(self) -> None: ...
 
@@ -122,6 +124,8 @@ class LeaderSteadyState:
     high_watermark: int
     retired: bool
     under_min_isr: bool
+    may_be_replaced: bool
+    _handovers: int
     broker_epochs: Mapping[str, int]
     followers: dict[str, FollowerProgress]
     _replicas: tuple[str, ...]

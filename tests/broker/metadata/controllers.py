@@ -32,7 +32,6 @@ from liftbridge.core.raft import (
     encode_members,
     encode_message,
 )
-from liftbridge.core.replication.lease import PartitionLeaderLease
 
 NOW = 1_700_000_000_000_000_000
 OPTIONS = RaftNodeOptions(retained_entries=8)
@@ -83,7 +82,7 @@ class Controllers:
         record = RegisterBrokerOperation(
             f"node{name}", uuid.UUID(int=incarnation), node_id=node, ended=ShutdownKind.CLEAN, **changes
         )
-        registration = BrokerRegistrationTask(controller, record, lambda: False, PartitionLeaderLease(1))
+        registration = BrokerRegistrationTask(controller, record, lambda: False)
         scope = self._scopes[name]
         membership = RaftMembershipManager(controller.consensus, controller.state, 0)
         for role in (registration, membership):

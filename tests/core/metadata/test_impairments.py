@@ -1,4 +1,4 @@
-"""What the registration of an impaired broker does to its partitions."""
+"""What the registration and the transfers of an impaired broker do to its partitions."""
 
 import itertools
 import uuid
@@ -13,12 +13,13 @@ from liftbridge.core.metadata.broker_operations import (
     RegisterBrokerOperation,
     UnfenceBrokerOperation,
 )
-from liftbridge.core.metadata.features import IMPAIRMENTS_LEVEL
-from liftbridge.core.metadata.impairments import can_step_aside, is_needed
+from liftbridge.core.metadata.features import FEATURE_LEVEL, IMPAIRED_TRANSFER_LEVEL, IMPAIRMENTS_LEVEL
+from liftbridge.core.metadata.handovers import successors
+from liftbridge.core.metadata.impairments import can_leave_an_isr, could_be_replaced, is_needed
 from liftbridge.core.metadata.model import DurabilitySettings
 from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement
-from liftbridge.core.metadata.replica_operations import AlterIsrOperation, IsrChange
+from liftbridge.core.metadata.replica_operations import AlterIsrOperation, ChangeLeadersOperation, IsrChange
 from liftbridge.core.metadata.state import ClusterState
 
 NONE, NO_NATS, SLOW_NETWORK, SLOW_DISK, CANNOT_STORE = Impairment
@@ -27,7 +28,8 @@ NONE, NO_NATS, SLOW_NETWORK, SLOW_DISK, CANNOT_STORE = Impairment
 class Cluster:
     """A stream with a replica on each broker, all of whose partitions are led by a."""
 
-    def __init__(self, brokers="abc", *, partitions=1, min_isr=2, synced=True, level=IMPAIRMENTS_LEVEL):
+    def __init__(self, brokers="abc", *, partitions=1, min_isr=2, synced=True, level=FEATURE_LEVEL):
+        self.level = level
         self.state = ClusterState()
         for name in brokers:
             self.register(name)
@@ -53,9 +55,13 @@ class Cluster:
 
     def register(self, name, impairment=NONE):
         run = uuid.UUID(int=ord(name))
-        return self.apply(
-            RegisterBrokerOperation(name, run, feature_level=IMPAIRMENTS_LEVEL, impairment=impairment)
-        )
+        return self.apply(RegisterBrokerOperation(name, run, feature_level=self.level, impairment=impairment))
+
+    def step_aside(self, name, impairment):
+        """Register the impairment, and transfer the leaderships that this has left to the broker."""
+        self.register(name, impairment)
+        if changes := successors(self.state, name, lambda _: True, self.state.registry.impairment(name)):
+            self.apply(ChangeLeadersOperation(tuple(changes)))
 
     def needs(self, name):
         return is_needed(name, self.partition, self.guarantees, self.state.registry)
@@ -73,8 +79,8 @@ class Cluster:
                 )
                 self.apply(AlterIsrOperation((change,)))
             for name, record in list(self.state.brokers.items()):
-                if can_step_aside(name, self.state.streams.values(), self.state.registry):
-                    self.register(name, record.impairment)
+                self.step_aside(name, record.impairment)
+                assert not can_leave_an_isr(name, self.state.streams.values(), self.state.registry)
             if self.partition == before:
                 return
         pytest.fail("the ISR keeps changing")
@@ -95,15 +101,35 @@ class Cluster:
         ("abc", {"level": IMPAIRMENTS_LEVEL - 1}, CANNOT_STORE, ("a", "abc")),
     ],
 )
-def test_impaired_leader_gives_up_what_it_may(brokers, settings, impairment, roles):
-    cluster = Cluster(brokers, **settings)
-    cluster.register("a", impairment)
+@pytest.mark.parametrize("level", [IMPAIRMENTS_LEVEL, IMPAIRED_TRANSFER_LEVEL])
+def test_impaired_leader_gives_up_what_it_may(brokers, settings, impairment, roles, level):
+    cluster = Cluster(brokers, **{"level": level} | settings)
+    cluster.step_aside("a", impairment)
     assert cluster.roles == roles
     assert copy_of(cluster.state).brokers == cluster.state.brokers
 
 
-def test_one_operation_changes_all_partitions_and_spreads_their_leaders():
+@pytest.mark.parametrize("impairment", list(Impairment))
+def test_registration_takes_no_leadership_that_was_not_foreseen(impairment):
+    cluster = Cluster()
+    cluster.register("a", impairment)
+    assert cluster.roles == ("a", "abc")
+    for synced in (False, True):
+        older = Cluster(level=IMPAIRMENTS_LEVEL, synced=synced)
+        is_foreseen = could_be_replaced("a", impairment, older.state.streams.values())
+        older.register("a", impairment)
+        assert (older.partition.leader != "a") == is_foreseen
+
+
+def test_transfers_spread_the_leaders_and_take_the_broker_out_of_their_isrs():
     cluster = Cluster(partitions=100)
+    cluster.step_aside("a", SLOW_DISK)
+    assert [each.isr for each in cluster.state.streams["orders"].partitions] == [("b", "c")] * 100
+    assert [cluster.state.load(name).leaders for name in "abc"] == [0, 50, 50]
+
+
+def test_registration_of_an_earlier_release_changes_all_partitions_and_spreads_their_leaders():
+    cluster = Cluster(partitions=100, level=IMPAIRMENTS_LEVEL)
     outcome = cluster.register("a", SLOW_DISK)
     assert [each.partition.isr for each in outcome.results] == [("b", "c")] * 100
     assert [cluster.state.load(name).leaders for name in "abc"] == [0, 50, 50]
@@ -121,7 +147,7 @@ def test_slow_broker_is_needed_as_soon_as_another_one_leaves(operation):
 def test_slow_broker_takes_the_place_of_a_full_one():
     cluster = Cluster()
     cluster.register("c", SLOW_DISK)
-    cluster.register("a", CANNOT_STORE)
+    cluster.step_aside("a", CANNOT_STORE)
     cluster.settle()
     assert cluster.roles == ("b", "bc")
 
@@ -132,7 +158,7 @@ def test_every_combination_settles_without_going_below_its_floor(brokers, min_is
         cluster = Cluster(brokers, min_isr=min_isr)
         floor = min_isr if CANNOT_STORE in impairments else len(brokers) // 2 + 1
         for name, impairment in zip(brokers, impairments, strict=True):
-            cluster.register(name, impairment)
+            cluster.step_aside(name, impairment)
             assert len(cluster.partition.isr) >= floor, impairments
         cluster.settle()
         ranks = {name: cluster.state.registry.impairment(name).leader_rank for name in cluster.partition.isr}

@@ -387,6 +387,67 @@ def test_delayed_fetch_position_does_not_extend_lease():
     assert not machine.has_lease(PartitionLeaderLease(2.0), 101.0)
 
 
+def leader_with_tail():
+    """Return a leader that has acked offsets 6 and 7, which its followers lack, and its lease."""
+    log = log_of((2, 6))
+    machine = leader(log, ("a", "b", "c"))
+    lease = PartitionLeaderLease(2.0)
+    lease.renew(0, 10.0)
+    for name in "bc":
+        machine.handle_fetch(said(name, 6), 10.0)
+        log.append(EPOCH, "x")
+    assert machine.acks(lease, 10.0) == HighestAckableOffsets(7, 5)
+    log.append(EPOCH, "not acked yet")
+    return machine, lease
+
+
+def test_handover_holds_back_acks_until_the_last_one_ends():
+    machine, lease = leader_with_tail()
+    machine.begin_handover()
+    machine.begin_handover()
+    machine.end_handover()
+    assert machine.acks(lease, 10.0) == HighestAckableOffsets(7, 5)
+    for end, lacking in ((6, 2), (7, 1), (8, 0), (9, 0)):
+        machine.handle_fetch(said("b", end), 10.0)
+        assert (machine.lacking_acked("b"), machine.lacking_acked("c")) == (lacking, 2)
+    machine.end_handover()
+    assert machine.acks(lease, 10.0) == HighestAckableOffsets(8, 5)
+    assert machine.lacking_acked("b") == 0 and machine.lacking_acked("c") == 3
+
+
+def test_uncommitted_messages_of_earlier_leaders_count_as_acked():
+    machine = leader(log_of((2, 6)), ("a", "b"))
+    assert machine.lacking_acked("b") == 6
+    machine.handle_fetch(said("b", 4, 2), 10.0)
+    assert machine.lacking_acked("b") == 2
+
+
+def test_proposed_successor_holds_back_acks_until_the_partition_epoch_has_ended():
+    machine, lease = leader_with_tail()
+    epoch = machine.isr.epoch
+    machine.expect_replacement(epoch)
+    assert machine.propose(10.0) is None
+    machine.revoke_replacement()
+    change = machine.propose(10.0)
+    assert (change.epoch, [name for name, _ in change.isr]) == (epoch, ["a", "b", "c"])
+    assert machine.acks(lease, 10.0) == HighestAckableOffsets(7, 5) and not machine.has_lease(lease, 10.0)
+    machine.apply_metadata(partition(("a", "b", "c"), epoch=epoch + 1), BROKER_EPOCHS, 10.0)
+    assert machine.acks(lease, 10.0) == HighestAckableOffsets(8, 5)
+    assert machine.propose(10.0) is None
+
+
+def test_leader_with_a_failed_log_only_sends():
+    machine, lease = leader_with_tail()
+    machine.only_send()
+    assert machine.has_more("b")
+    machine.apply_metadata(partition(("a", "b", "c")), BROKER_EPOCHS, 10.0)
+    for name in "bc":
+        machine.handle_fetch(said(name, 9), 10.0)
+    assert (machine.lacking_acked("b"), machine.high_watermark) == (0, 5)
+    assert machine.acks(lease, 10.0) == HighestAckableOffsets(-1, -1)
+    assert machine.propose(1000.0) is None
+
+
 def test_deposed_leader_acks_commits_and_proposes_nothing():
     log = log_of((2, 6))
     machine = leader(log, ("a", "b"))

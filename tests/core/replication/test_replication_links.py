@@ -54,11 +54,11 @@ def test_in_sync_replicas_extend_lease_without_controller():
 
 def test_ack_limits_do_not_fall():
     gate = AckLimitTracker(unclean=False)
-    assert gate.limits(8, 4, leased=True, confirmed=True) == HighestAckableOffsets(7, 4)
-    assert gate.limits(7, 3, leased=True, confirmed=True) == HighestAckableOffsets(7, 4)
-    assert gate.limits(9, 6, leased=False, confirmed=False) == HighestAckableOffsets(7, 6)
+    assert gate.limits(8, 4, acks_ahead=True, confirmed=True) == HighestAckableOffsets(7, 4)
+    assert gate.limits(7, 3, acks_ahead=True, confirmed=True) == HighestAckableOffsets(7, 4)
+    assert gate.limits(9, 6, acks_ahead=False, confirmed=False) == HighestAckableOffsets(7, 6)
     gate.close()
-    assert gate.limits(9, 8, leased=True, confirmed=True) == HighestAckableOffsets(-1, -1)
+    assert gate.limits(9, 8, acks_ahead=True, confirmed=True) == HighestAckableOffsets(-1, -1)
 
 
 # -- credit

@@ -229,7 +229,7 @@ class ClusterMember:
             await self._former_members.check_start()
         record = await self._build_registration(partitions.positions, power_lost=power_lost)
         registration = self._registration = BrokerRegistrationTask(
-            controller, record, lambda: not self.sessions.state.is_fit, self.lease
+            controller, record, lambda: not self.sessions.state.is_fit
         )
         self.removal.watch(controller, registration)
         sessions = self._sessions = BrokerSessionManager(

@@ -3,13 +3,13 @@
 The failover from a dead server does not pass through here. It begins when its session expires
 (`sessions.py`).
 
-An impaired server (`verdicts.py`) passes on the role of the controller, and states its impairment in its
-registration, which moves all its leaderships and takes it out of the ISRs. This is not a planned transfer.
-That would wait for the slow disk, and the successor would join the old leader's NATS queue group: NATS may
-not have noticed that the old leader is gone, and would give it a share of the messages.
+An impaired server (`verdicts.py`) states its impairment in its registration, which takes it out of the ISRs,
+transfers its leaderships (`broker/partitions/leadership/stepping_aside.py`), and passes on the role of the
+controller.
 
-A stuck server cannot rely on its journal. It passes on the role of the controller and stops sending
-heartbeats, so that the controller fences it like a dead server.
+A stuck server cannot rely on its journal, so it cannot name successors. It passes on the role of the
+controller, lets its followers copy what it has acked, and stops sending heartbeats. The controller then
+fences it like a dead server.
 
 A controller needs links to only a majority, but fences all servers that it cannot reach. If that is more than
 the one whose loss replication tolerates, it passes its role to a voter that reaches more servers.
@@ -38,15 +38,16 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster.session_state import SessionEvent
 from liftbridge.broker.cluster.verdicts import GRACE_POLLS, Condition, judge
 from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, TEXT, Codec, NoResponse, PeerRequest
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
-from liftbridge.core.metadata.broker_operations import Impairment, WithdrawReplicasOperation
-from liftbridge.core.metadata.features import IMPAIRMENTS_LEVEL
+from liftbridge.core.metadata.broker_operations import Impairment
+from liftbridge.core.metadata.features import IMPAIRED_TRANSFER_LEVEL, IMPAIRMENTS_LEVEL
 from liftbridge.core.metadata.handovers import successors
+from liftbridge.core.metadata.replica_operations import LeaderChange
 from liftbridge.proto.internal_pb2 import ServerCondition
-from liftbridge.protocol.metadata_errors import MetadataError
 
 # Version 0.4.0 answers this request with the state of its disk alone, and earlier versions do not answer.
 PROVE_FITNESS = PeerRequest("storage.problem", NOTHING, TEXT)
@@ -56,13 +57,16 @@ CONDITION = PeerRequest("server.condition", NOTHING, ServerCondition)
 CONDITION_TIMEOUT = 2.0
 # How many servers of the cluster have no link to the one that is asked. Versions up to 0.4.0 do not answer.
 COUNT_UNLINKED = PeerRequest("server.unlinked", NOTHING, Codec[int](lambda count: b"%d" % count, int))
-MAX_LEADER_CHANGES = 256
 
 logger = logging.getLogger("liftbridge.cluster")
 
 
 class FailoverService(BaseServerService):
-    """The service that gives up the leaderships of this server while it is not fit."""
+    """The service that gives up the leaderships of this server while it is not fit.
+
+    Attributes:
+        is_impaired: set by each poll that finds this server impaired.
+    """
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._services = services
@@ -70,6 +74,7 @@ class FailoverService(BaseServerService):
         self._cluster = services[ClusterService].cluster
         self._controller = services[ClusterService].controller
         self._proof = CoalescedCall(self._fitness.prove)
+        self.is_impaired = AutoResetEvent()
         self._stuck_polls = 0
         self._fit_polls = GRACE_POLLS + 1  # since it was last stuck or unable to store messages
         self._cluster.requests.serve(PROVE_FITNESS, self._prove_fitness)
@@ -111,7 +116,7 @@ class FailoverService(BaseServerService):
             await self._check_impairment()
         elif self._controller.failure:
             if not self._controller.consensus.alone:
-                self._stop_heartbeats(stuck)
+                await self._stop_heartbeats(stuck)
         elif self._stuck_polls >= GRACE_POLLS and (
             sessions.state.sends_heartbeats or self._controller.consensus.core.is_leader
         ):
@@ -135,15 +140,28 @@ class FailoverService(BaseServerService):
         elif self._fit_polls > GRACE_POLLS:
             cluster.sessions.transition(SessionEvent.ACCEPT_LEADERSHIPS)
         cluster.registration.set_impairment(impairment)
-        # The registration comes first. On a slow disk, it would wait until the new term is stored.
-        if (
-            impairment > Impairment.NO_NATS
-            and not cluster.registration.is_stepping_aside()
-            and self._controller.consensus.core.is_leader
-        ):
-            await self._pass_on_controller(await self._replacements(impairment))
-        if impairment and not self._controller.state.in_effect(IMPAIRMENTS_LEVEL):
-            await self._withdraw_as_leader()
+        if impairment:
+            self.is_impaired.set()
+        if impairment > Impairment.NO_NATS and self._controller.consensus.core.is_leader:
+            # On a slow disk, the other changes would have to wait until the new term is stored. A slow
+            # network can delay the transfers for long, and the leases of all servers with them.
+            is_transferring = (
+                impairment is not Impairment.SLOW_NETWORK and await self.leaderships_to_give_up()
+            )
+            if not (is_transferring or cluster.registration.is_impairment_pending()):
+                await self._pass_on_controller(await self._replacements(impairment))
+
+    async def leaderships_to_give_up(self) -> list[LeaderChange]:
+        """Return the transfers that the impairment of this server calls for."""
+        state = self._controller.state
+        own = self._controller.broker
+        if not (impairment := self._fitness.verdict.impairment):
+            return []
+        changes = successors(state, own, self._cluster.requests.linked().__contains__, impairment)
+        if changes and not state.in_effect(IMPAIRED_TRANSFER_LEVEL):
+            # The metadata may not show that others are impaired too.
+            return successors(state, own, (await self._replacements(impairment)).__contains__, impairment)
+        return changes
 
     async def _replacements(self, impairment: Impairment) -> Collection[str]:
         """Return the servers that may take over from this one.
@@ -193,40 +211,23 @@ class FailoverService(BaseServerService):
         elif problem := next(iter(fitness.cannot_store), None) or fitness.slowness():
             logger.warning("failing over to other servers: %s", problem)
 
-    async def _withdraw_as_leader(self) -> None:
-        """Give up the leaderships with an operation that earlier releases know, and rejoin as a follower."""
-        state = self._controller.state
-        own = self._controller.broker
-        if not successors(state, own, lambda _: True, paused=False):
-            return
-        fit = await self._fit_others()
-        changes = successors(state, own, fit.__contains__, paused=False)
-        for first in range(0, len(changes), MAX_LEADER_CHANGES):
-            batch = changes[first : first + MAX_LEADER_CHANGES]
-            withdrawal = WithdrawReplicasOperation(
-                own,
-                self._cluster.broker_epoch(),
-                tuple((change.stream_id, change.partition) for change in batch),
-                suggested=tuple((change.stream_id, change.partition, change.leader) for change in batch),
-            )
-            try:
-                await self._controller.propose(withdrawal)
-            except MetadataError as error:
-                logger.warning("the failover of the partitions was not possible: %s", error.text)
-                return
-
     # -- a stuck server
 
     async def _give_up_session(self, problem: ServerProblem) -> None:
         if fit := await self._fit_others():
-            self._stop_heartbeats(problem)
-            await self._pass_on_controller(fit)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._pass_on_controller, fit)
+                await self._stop_heartbeats(problem)
 
-    def _stop_heartbeats(self, problem: ServerProblem) -> None:
+    async def _stop_heartbeats(self, problem: ServerProblem) -> None:
         sessions = self._cluster.sessions
-        if sessions.state.sends_heartbeats:
-            logger.warning("leaving the work of this server to the others: %s", problem.reason)
-        sessions.transition(SessionEvent.STOP_HEARTBEATS)
+        if not sessions.state.sends_heartbeats:
+            return
+        logger.warning("leaving the work of this server to the others: %s", problem.reason)
+        sessions.transition(SessionEvent.HAND_OVER)
+        await sessions.hand_over_all()
+        if self._fitness.stuck is not None:
+            sessions.transition(SessionEvent.STOP_HEARTBEATS)
 
     # -- the role of the controller
 

@@ -216,7 +216,7 @@ class FitnessService(BaseServerService):
                 await self._storage.try_to_sync()
 
     def _check_lease(self) -> None:
-        if self._controller.consensus.alone or trio.current_time() < self._cluster.lease.confirmed_until:
+        if self._controller.consensus.alone or trio.current_time() < self._cluster.lease.until:
             if self.cut_off is not None:
                 logger.info("this server can reach a controller again")
             self._polls_without_lease = 0

@@ -4,13 +4,12 @@ A registration identifies the process, states how the previous one ended, and li
 The index of its log entry is the broker epoch, which distinguishes this process from earlier ones. The record
 can be lost when a cluster is restored from a copy, or when another process registers under the same id. The
 broker then registers again. It also repeats its registration, which keeps the epoch, when the record has the
-wrong machine or fitness, and while it is impaired and could give up more of its work.
+wrong machine, fitness or impairment, and while it is impaired and could leave more ISRs.
 
 Invariants:
 - The record belongs to this process, or `epoch` is None. Without an epoch, the broker neither leads nor
   follows partitions.
-- The lease is suspended before a registration that gives up work is sent, and until this broker has applied
-  it or has recovered. Only this task suspends it.
+- No registration takes a leadership from this process, which has to hand over what it has acked.
 
 Some brokers can never register: those with a version that the cluster no longer supports, and those that were
 removed. They should stop, and `refusal_reason` has the reason. A removed broker may return with an empty data
@@ -29,9 +28,8 @@ from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.broker_operations import Impairment, RegisterBrokerOperation, ShutdownKind
-from liftbridge.core.metadata.features import IMPAIRMENTS_LEVEL, TOPOLOGY_LEVEL
-from liftbridge.core.metadata.impairments import can_step_aside
-from liftbridge.core.replication.lease import PartitionLeaderLease
+from liftbridge.core.metadata.features import IMPAIRED_TRANSFER_LEVEL, IMPAIRMENTS_LEVEL, TOPOLOGY_LEVEL
+from liftbridge.core.metadata.impairments import can_leave_an_isr, could_be_replaced
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
@@ -50,6 +48,7 @@ class BrokerRegistrationTask:
     Attributes:
         refusal_reason: why this broker can never register, and the remedy. Empty while that is not known.
         wait_reason: why it is not registered yet. Empty when it is.
+        impairment: that of this broker, which its record may not show yet; read only.
     """
 
     def __init__(
@@ -57,15 +56,14 @@ class BrokerRegistrationTask:
         controller: MetadataController,
         record: RegisterBrokerOperation,
         is_unfit: Callable[[], bool],
-        lease: PartitionLeaderLease,
     ) -> None:
-        self._lease = lease
         self._controller = controller
         self._record = record
         self._is_unfit = is_unfit
         self.refusal_reason = self.wait_reason = ""
+        self.impairment = Impairment.NONE
         self._changed = AutoResetEvent()
-        self._checked_index = 0  # up to which this broker is known to have nothing to give up
+        self._checked_index = 0  # up to which this broker is known to have no ISR to leave
 
     @property
     def epoch(self) -> int | None:
@@ -76,41 +74,48 @@ class BrokerRegistrationTask:
         return record.epoch
 
     def set_impairment(self, impairment: Impairment) -> None:
-        if impairment is not self._record.impairment:
-            self._record = replace(self._record, impairment=impairment)
+        if impairment is not self.impairment:
+            self.impairment = impairment
             self._changed.set()
 
-    def is_stepping_aside(self) -> bool:
-        """Whether the cluster is about to take work from this broker, or has done so unknown to it."""
+    def _stated_impairment(self) -> Impairment:
+        """Return the impairment that the record should have."""
+        state = self._controller.state
+        if not (self.impairment and state.in_effect(IMPAIRMENTS_LEVEL)):
+            return Impairment.NONE
+        is_safe = state.in_effect(IMPAIRED_TRANSFER_LEVEL) or not could_be_replaced(
+            self._record.broker, self.impairment, state.streams.values()
+        )
+        return self.impairment if is_safe else Impairment.NONE
+
+    def is_impairment_pending(self) -> bool:
+        """Whether the record has another impairment than it should, or this broker could leave more ISRs."""
         state = self._controller.state
         own = self._record.broker
-        if not (self._record.impairment and state.in_effect(IMPAIRMENTS_LEVEL)):
-            return False
-        if state.registry.impairment(own) is not self._record.impairment:
+        impairment = self._stated_impairment()
+        if state.registry.impairment(own) is not impairment:
             return True
-        if self._checked_index != state.applied_index:
-            if can_step_aside(own, state.streams.values(), state.registry):
+        if impairment and self._checked_index != state.applied_index:
+            if can_leave_an_isr(own, state.streams.values(), state.registry):
                 return True
             self._checked_index = state.applied_index
         return False
 
     def _needs_registration(self) -> bool:
         """Whether this process has no record, or one that is out of date."""
-        if self.epoch is None or self.is_stepping_aside():
+        if self.epoch is None or self.is_impairment_pending():
             return True
         state = self._controller.state
         record = state.brokers[self._record.broker]
         is_current = (record.machine, record.unfit) == (self._record.machine, self._is_unfit())
-        has_recovered = bool(record.impairment) and not self._record.impairment
-        return state.in_effect(TOPOLOGY_LEVEL) and (has_recovered or not is_current)
+        return state.in_effect(TOPOLOGY_LEVEL) and not is_current
 
     async def run(self) -> None:
         """Keep this broker registered until cancelled."""
         backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
-            self._lease.set_suspended(is_suspended=self.is_stepping_aside())
             if self._needs_registration():
-                record = replace(self._record, unfit=self._is_unfit())
+                record = replace(self._record, unfit=self._is_unfit(), impairment=self._stated_impairment())
                 try:
                     await self._controller.register(record, is_update=self.epoch is not None)
                 except MetadataError as error:

@@ -3,10 +3,10 @@
 A state is a shutdown phase (`shutdown.py`) and a fitness (`failover.py`), because a disk can fail or recover
 in any phase. The heartbeats are:
 
-                    FIT         UNFIT       STUCK
-    RUNNING         plain       yielding    none
-    TRANSFERRING    yielding    yielding    none
-    LEAVING         leaving     leaving     none
+                    FIT         UNFIT       HANDING_OVER    STUCK
+    RUNNING         plain       yielding    yielding        none
+    TRANSFERRING    yielding    yielding    yielding        none
+    LEAVING         leaving     leaving     leaving         none
 
 The controller avoids giving leaderships to a yielding server. A leaving server also yields, and is drained
 and then fenced. One that sends no heartbeats is fenced when its session expires.
@@ -30,7 +30,8 @@ class ShutdownPhase(Enum):
 class Fitness(Enum):
     FIT = auto()
     UNFIT = auto()  # the server is impaired or cannot store messages, and declines leaderships
-    STUCK = auto()  # it cannot rely on its journal either, and lets its session expire
+    HANDING_OVER = auto()  # it cannot rely on its journal either, and its followers copy what it has acked
+    STUCK = auto()  # after that, it lets its session expire
 
 
 class SessionEvent(Enum):
@@ -38,6 +39,7 @@ class SessionEvent(Enum):
     LEAVE = auto()
     DECLINE_LEADERSHIPS = auto()
     ACCEPT_LEADERSHIPS = auto()
+    HAND_OVER = auto()
     STOP_HEARTBEATS = auto()
     RESUME_HEARTBEATS = auto()
 
@@ -48,8 +50,9 @@ _TRANSITIONS: Mapping[SessionEvent, Mapping[Enum, Enum]] = {
     SessionEvent.LEAVE: {ShutdownPhase.TRANSFERRING: ShutdownPhase.LEAVING},
     SessionEvent.DECLINE_LEADERSHIPS: {Fitness.FIT: Fitness.UNFIT},
     SessionEvent.ACCEPT_LEADERSHIPS: {Fitness.UNFIT: Fitness.FIT},
-    SessionEvent.STOP_HEARTBEATS: {Fitness.FIT: Fitness.STUCK, Fitness.UNFIT: Fitness.STUCK},
-    SessionEvent.RESUME_HEARTBEATS: {Fitness.STUCK: Fitness.UNFIT},
+    SessionEvent.HAND_OVER: dict.fromkeys((Fitness.FIT, Fitness.UNFIT), Fitness.HANDING_OVER),
+    SessionEvent.STOP_HEARTBEATS: {Fitness.HANDING_OVER: Fitness.STUCK},
+    SessionEvent.RESUME_HEARTBEATS: dict.fromkeys((Fitness.HANDING_OVER, Fitness.STUCK), Fitness.UNFIT),
 }
 
 
@@ -76,6 +79,12 @@ class SessionState:
     @property
     def is_yielding(self) -> bool:
         return self.phase is not ShutdownPhase.RUNNING or not self.is_fit
+
+    @property
+    def gives_up_everything(self) -> bool:
+        """Whether the server is about to lose all its leaderships, or has lost them."""
+        is_stuck = self.fitness in (Fitness.HANDING_OVER, Fitness.STUCK)
+        return is_stuck or self.phase is not ShutdownPhase.RUNNING
 
     @property
     def is_leaving(self) -> bool:

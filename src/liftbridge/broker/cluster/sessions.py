@@ -90,6 +90,9 @@ class LocalPartitionCallbacks:
     Attributes:
         positions: returns where the logs of the given replicas end.
         change_leaders: transfers partitions away from leaders that are alive.
+        hand_over_all: lets all acks wait for the commit, and waits until the followers that could be elected
+            have everything that was acked before (`broker/replication/handover.py`).
+        resume_acks: undoes that.
         stalled_leaders: returns the followed partitions whose leaders have stalled.
         are_proven_complete: returns whether all local replicas in an ISR have all committed messages.
         write_counters: returns a value that changes whenever a replica stores messages.
@@ -97,6 +100,8 @@ class LocalPartitionCallbacks:
 
     positions: Positions
     change_leaders: TransferLeaders
+    hand_over_all: Callable[[], Awaitable[None]]
+    resume_acks: Callable[[], None]
     stalled_leaders: Callable[[], Mapping[PartitionKey, LeaderStall]]
     are_proven_complete: Callable[[], bool]
     write_counters: Callable[[], object]
@@ -165,9 +170,20 @@ class BrokerSessionManager:
 
     def transition(self, event: SessionEvent) -> None:
         """Change the state. The next heartbeat reports it, and is sent at once if this broker is leaving."""
-        self.state = self.state.after(event)
+        before = self.state
+        self.state = before.after(event)
         if event is SessionEvent.LEAVE:
             self._heartbeat_now.set()
+        if before.gives_up_everything and not self.state.gives_up_everything:
+            self._partitions.resume_acks()
+
+    async def hand_over_all(self) -> None:
+        """Wait until no acked message is lost, whichever replicas the controller elects in this one's place.
+
+        Call this before each event that makes it elect them.
+        """
+        assert self.state.gives_up_everything, self.state
+        await self._partitions.hand_over_all()
 
     async def run(self) -> None:
         """Maintain this broker's session, and all sessions while it is the controller, until cancelled."""

@@ -1,13 +1,17 @@
 """Hands the work of a stopping server to the others, after `stop_wait.py` has let the shutdown begin.
 
-Invariant: the partitions move first and the role of the controller last, because moving a partition needs a
-controller.
+Invariants:
+- No partition moves before the followers have what this server has acked, unless they stall or need longer
+  than `HANDOVER_TIMEOUT`.
+- The partitions move first and the role of the controller last, because moving a partition needs a
+  controller.
 
 Tests: tests/virtual/test_virtual_leadership_transfer.py.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 
 import trio
@@ -17,8 +21,12 @@ from liftbridge.broker.cluster.membership_rules import controller_candidates
 from liftbridge.broker.cluster.session_state import SessionEvent
 from liftbridge.core.metadata.model import StreamRecord
 
+# How long it waits for followers that are still copying acked messages. Supervisors allow 60 s for a stop.
+HANDOVER_TIMEOUT = 30.0
 # How long a stopping server waits until others lead its partitions.
 TRANSFER_TIMEOUT = 5.0
+
+logger = logging.getLogger("liftbridge.cluster")
 
 
 async def transfer_leaderships(
@@ -36,8 +44,15 @@ async def transfer_leaderships(
     if not cluster.other_live_brokers() or cluster.removal.reason:
         return
     cluster.sessions.transition(SessionEvent.BEGIN_TRANSFERS)
+    handover_deadline = trio.current_time() + HANDOVER_TIMEOUT
+    with trio.move_on_at(handover_deadline):
+        await cluster.sessions.hand_over_all()
     with trio.move_on_after(TRANSFER_TIMEOUT):
         await transfer_all()
+    with trio.move_on_at(handover_deadline) as waiting:  # for partitions that it has been elected to since
+        await cluster.sessions.hand_over_all()
+    if waiting.cancelled_caught:
+        logger.warning("this server stops before its followers have all messages that it has acked")
     remaining = [
         (stream.stream_id, partition.id)
         for stream in controller.state.streams.values()

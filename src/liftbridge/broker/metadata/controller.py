@@ -39,7 +39,6 @@ from liftbridge.broker.metadata.forwarding import (
     OUTCOME_UNKNOWN_TEXT,
     PROPOSE,
     READ,
-    REGISTER,
     BrokerRequestSender,
     controller_answer,
     repeatable,
@@ -403,12 +402,10 @@ class MetadataController:
         """Register a broker. This works even if this server does not know the controller yet.
 
         On return the registration is committed, but this server may still have to apply it. Raises
-        MetadataError. An update of the record is sent without catching up first, which a slow disk delays.
+        MetadataError.
         """
-        if is_update and not self.is_leader:
-            with trio.move_on_after(CONTROLLER_TIMEOUT):
-                return await self.ask_controller(REGISTER, operation.encode())
-            raise _no_controller_error()
+        if is_update:
+            return await self.submit(operation)
         if self.is_leader or self.consensus.core.leader is not None:
             await self.propose(operation)
             return None
@@ -416,6 +413,18 @@ class MetadataController:
             await self._client.register(operation, CONTROLLER_TIMEOUT)
         except NotRaftLeaderError:
             raise _no_controller_error() from None
+
+    async def submit(self, operation: Operation) -> None:
+        """Commit an operation like `propose`, but without catching up first, which a slow disk delays.
+
+        It is sent only once, and has to be valid whatever this server has yet to apply.
+        """
+        if self.is_leader:
+            await self.propose(operation)
+            return None
+        with trio.move_on_after(CONTROLLER_TIMEOUT):
+            return await self.ask_controller(PROPOSE, operation.encode())
+        raise _no_controller_error()
 
     async def ask_controller(self, kind: PeerRequest[Question, MetadataAnswer], question: Question) -> None:
         """Send an idempotent request to the controller, once. On return its effects are applied here.

@@ -239,6 +239,9 @@ class ReplicaLifecycle:
     async def _back_off(self, partition: PartitionReplica, offline: OfflineRole) -> None:
         """Refuse messages until the next retry is due, the cluster has learned of a loss, or the log can be
         replaced by a copy of the leader's."""
+        if offline.followers is not None:
+            await offline.hand_over()
+            candidacy.withdraw(partition.replica_log, lost=offline.is_lost)
         was_replaceable = self._is_replaceable(partition, offline)
         epoch = self._replicator.broker_epoch
         was_candidate = self._may_be_candidate(partition)

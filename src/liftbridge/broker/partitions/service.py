@@ -18,6 +18,7 @@ from operator import attrgetter
 import trio
 
 from liftbridge._log import LATENCY_BOUNDS
+from liftbridge.broker.cluster.failover import FailoverService
 from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
 from liftbridge.broker.cluster.health import ClusterHealthService
 from liftbridge.broker.cluster.service import ClusterService
@@ -28,6 +29,7 @@ from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.leadership.leadership_transfer import LeadershipTransfer
 from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.leadership.stepping_aside import step_aside
 from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
 from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
 from liftbridge.broker.partitions.maintenance.commit_recorder import CommitRecorder
@@ -44,6 +46,7 @@ from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.periodic import next_check
+from liftbridge.broker.replication.handover import Handover
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.replication.value_comparison import CurrentValueComparator
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
@@ -163,6 +166,7 @@ class PartitionService(BaseServerService):
         self.transfer = LeadershipTransfer(
             controller,
             self.streams,
+            replication.replicator.led,
             replication.held_messages,
             self.publisher.published,
             connections.streams,
@@ -175,9 +179,13 @@ class PartitionService(BaseServerService):
                 lambda: not cluster.is_running or cluster.sessions.state.is_yielding,
             ),
         )
+        self._failover = services[FailoverService]
+        departure = Handover()
         self.local = LocalPartitionCallbacks(
             self.streams.positions,
             self.transfer.change_leaders,
+            hand_over_all=partial(departure.wait_for_all_followers, replication.replicator.led.values),
+            resume_acks=departure.end,
             stalled_leaders=lambda: replication.stalled_leaders.stalled,
             are_proven_complete=lambda: self.streams.proven,
             write_counters=lambda: (
@@ -196,6 +204,7 @@ class PartitionService(BaseServerService):
         await self.tasks.start(self.streams.run)
         self.tasks.start_soon(retrying, "standby", self._standbys.run)
         self.tasks.start_soon(retrying, "repair", self.transfer.pass_on_incomplete)
+        self.tasks.start_soon(retrying, "replication", partial(step_aside, self._failover, self.transfer))
         self.tasks.start_soon(retrying, "manifest", self._recorder.run)
         self.tasks.start_soon(retrying, "expiry", self._expirer.run)
         self.tasks.start_soon(retrying, "expiry", self._limit_producers)

@@ -34,6 +34,7 @@ from liftbridge.core.metadata.features import (
     MARKS_LEVEL,
     supported_level,
 )
+from liftbridge.core.metadata.impairments import better_leaders
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.native._wire import TARGET_DELAY, FrameWriter, LaneSupervision, PartReceiver, PublishLane
@@ -178,7 +179,11 @@ class LaneSupervisor(LaneSupervision):
         if problem is None or len(replica.metadata.isr) < 2:
             return ""
         is_undecided = 0 <= time.time_ns() - problem.since_ns < VERDICT_NS
-        return str(problem) if is_undecided or self._cluster.registration.is_stepping_aside() else ""
+        impairment = self._cluster.registration.impairment
+        successors = better_leaders(
+            replica.metadata, impairment, replica.stream.guarantees, self._state.registry
+        )
+        return str(problem) if is_undecided or successors else ""
 
     # -- partitions that are not ready
 

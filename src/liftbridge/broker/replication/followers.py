@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 from functools import partial
 
 import trio
@@ -275,8 +275,8 @@ class LedPartitionRegistry(SendCycle):
 
     def check_isr(self, followers: PartitionFollowerTracker) -> None:
         """Check soon whether the ISR of a partition has to change."""
-        machine = followers.machine
-        if len(machine.isr.committed) != len(followers.partition.metadata.replicas):
+        isr = followers.machine.isr
+        if isr.must_end_epoch or len(isr.committed) != len(followers.partition.metadata.replicas):
             self._isr_to_check[followers.key] = None
             self._isr_changed.set()
 
@@ -395,9 +395,35 @@ class PartitionFollowerTracker(FollowerSessions):
         """Apply changed metadata. This broker is still the leader."""
         before = self.machine.high_watermark
         now = trio.current_time()
+        held_back_acks = self.machine.may_be_replaced
         self.machine.apply_metadata(metadata, self._led.broker_epochs(), now)
         self._led.check_isr(self)
         self._moved(before, now)
+        if held_back_acks:
+            self.partition.role.advanced()
+
+    def connected_successors(self) -> Set[str]:
+        """Return the followers that could be elected, and whose servers have a link to this one."""
+        if self.machine.retired:
+            return frozenset()
+        return self.machine.isr.successors & {follower.link.broker for follower in self._led.links}
+
+    def lacking_acked(self) -> int:
+        """Return how many offsets that may have been acked the slowest connected successor lacks."""
+        return max(map(self.machine.lacking_acked, self.connected_successors()), default=0)
+
+    def end_handover(self) -> None:
+        """Undo `begin_handover` of the state machine, and send the acks that need no longer wait."""
+        self.machine.end_handover()
+        if not self.machine.retired:
+            with isolated(self.partition):
+                self.partition.role.advanced()
+
+    def revoke_replacement(self) -> None:
+        """Go on leading after a proposed change of the leader that has had no effect so far."""
+        if not self.machine.retired:
+            self.machine.revoke_replacement()
+            self._led.check_isr(self)
 
     async def send(self, session: FetchSession, size: int) -> tuple[int, bool]:
         """Send a follower the next batches, about `size` bytes. Returns the size and whether more remain."""
@@ -429,6 +455,7 @@ class PartitionFollowerTracker(FollowerSessions):
                 self.partition.role.spawn(partial(self._send_when_repaired, offset))
         elif not isinstance(error, LogClosedError):  # a closed log means that the role is changing
             # The followers may never be able to get these messages, so let one of them lead without them.
+            self.end()
             self.partition.fail(f"the data for its followers cannot be read: {error}")
         return 0, False
 

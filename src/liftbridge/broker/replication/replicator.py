@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 
 import trio
@@ -117,6 +117,11 @@ class PartitionReplicator:
         if any(followers.key in follower.early_fetches for follower in self._led.links):
             self.spawn(partial(self._led.handle_early_fetches, followers.key))
         return followers
+
+    @property
+    def led(self) -> Mapping[PartitionKey, PartitionFollowerTracker]:
+        """A live view of the followers of each replicated partition that this broker leads."""
+        return self._led.partitions
 
     def follow(self, partition: ReplicatedLog, listener: FollowerListener) -> ReplicaFetcher:
         """Start to follow the current leader of a partition."""

@@ -72,7 +72,7 @@ class RegisterBrokerOperation:
         machine: the same for all brokers on one machine, or "" if unknown.
         unfit: whether it should get no new partitions. This and `machine` are ignored until `TOPOLOGY_LEVEL`
             is in effect.
-        impairment: why it gives up its leaderships and leaves the ISRs, where that is possible. This is
+        impairment: why it leaves its work to others, where that is possible (`impairments.py`). This is
             ignored until `IMPAIRMENTS_LEVEL` is in effect.
     """
 

@@ -117,6 +117,8 @@ FORWARDED_INBOXES_LEVEL = 9
 PUBLISHERS_LEVEL = 9
 # From this level on, a partition keeps all of its erasures, also those of keys that no replica has.
 ERASURE_HISTORY_LEVEL = 10
+# From this level on, the registration of an impaired broker moves no leaderships, because it transfers them.
+IMPAIRED_TRANSFER_LEVEL = 10
 
 # The first release that supported each feature level.
 _RELEASES = {

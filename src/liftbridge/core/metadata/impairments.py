@@ -1,7 +1,8 @@
 """What an impaired broker gives up in each of its partitions.
 
 A broker decides itself that it is impaired (`broker/cluster/verdicts.py`), and states that in its
-registration. Applying the registration changes all its partitions at once:
+registration, which takes it out of the ISRs of the partitions that it follows. It transfers its leaderships
+itself, because only it knows what it has acked, and leaves each of those ISRs with the transfer.
 
 | impairment | hands its leadership to | leaves the ISR if this many less impaired replicas remain |
 |---|---|---|
@@ -11,6 +12,9 @@ registration. Applying the registration changes all its partitions at once:
 
 A slow disk does not matter to a stream whose acks wait for no sync, and nothing matters to a paused
 partition. A slow broker to which a partition is moving joins the ISR last, so that the move completes.
+
+Below `IMPAIRED_TRANSFER_LEVEL`, applying the registration also replaces the broker as a leader, as in release
+0.8.0 (`replace_impaired_leader`). It then states no impairment while that could happen to it.
 
 Invariants:
 - A broker leaves an ISR exactly if its leader would not admit it (`is_needed`). So it returns as soon as
@@ -37,7 +41,7 @@ def is_needed(
     broker: str, partition: PartitionRecord, guarantees: DurabilitySettings, brokers: BrokerRegistry
 ) -> bool:
     """Whether a broker's replica belongs in the ISR if it is able to keep up."""
-    impairment = _impairment_in(broker, partition, guarantees, brokers)
+    impairment = _relevant(brokers.impairment(broker), partition, guarantees)
     if impairment in (Impairment.NONE, Impairment.NO_NATS):
         return True
     required = partition.required_isr(guarantees)
@@ -50,24 +54,58 @@ def is_needed(
     return sum(brokers.impairment(other) < impairment for other in others) < required
 
 
-def step_aside(
+def better_leaders(
+    partition: PartitionRecord,
+    impairment: Impairment,
+    guarantees: DurabilitySettings,
+    brokers: BrokerRegistry,
+) -> list[str]:
+    """Return the replicas to which a partition's leader hands it over if it has that impairment."""
+    rank = _relevant(impairment, partition, guarantees).leader_rank
+    others = _active_others(partition.leader, partition, brokers)
+    return [other for other in others if brokers.impairment(other).leader_rank < rank]
+
+
+def leave_isr_if_unneeded(
     broker: str,
     partition: PartitionRecord,
     index: int,
     guarantees: DurabilitySettings,
     ranker: LeaderCandidateRanker,
 ) -> PartitionRecord:
-    """Return the partition after a broker has given up what it can, or the same object if that is nothing."""
-    if broker not in partition.isr:
-        return partition
-    if partition.leader == broker:
-        successor = ranker.best(partition, _successors(broker, partition, guarantees, ranker.brokers))
-        if not successor:
-            return partition
-        partition = set_leader(partition, successor, index, guarantees)
-    if is_needed(broker, partition, guarantees, ranker.brokers):
+    """Return the partition without an impaired follower in its ISR, or the same object if that one stays."""
+    if not _can_leave(broker, partition, guarantees, ranker.brokers):
         return partition
     return remove_from_isr(partition, broker, index, guarantees, ranker, loss=ReplicaDataLoss.NONE)
+
+
+def can_leave_an_isr(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> bool:
+    """Whether `leave_isr_if_unneeded` would change any partition."""
+    return any(
+        _can_leave(broker, partition, stream.guarantees, brokers)
+        for stream in streams
+        for partition in stream.partitions
+    )
+
+
+def replace_impaired_leader(
+    partition: PartitionRecord, index: int, guarantees: DurabilitySettings, ranker: LeaderCandidateRanker
+) -> PartitionRecord:
+    """Return the partition with a better leader, or the same object if there is none."""
+    impairment = ranker.brokers.impairment(partition.leader)
+    successor = ranker.best(partition, better_leaders(partition, impairment, guarantees, ranker.brokers))
+    return set_leader(partition, successor, index, guarantees) if successor else partition
+
+
+def could_be_replaced(broker: str, impairment: Impairment, streams: Iterable[StreamRecord]) -> bool:
+    """Whether `replace_impaired_leader` could take a partition from a broker, now or after an ISR change."""
+    return any(
+        partition.leader == broker
+        and len(partition.replicas) > 1
+        and _relevant(impairment, partition, stream.guarantees)
+        for stream in streams
+        for partition in stream.partitions
+    )
 
 
 def without_impaired_followers(
@@ -75,37 +113,26 @@ def without_impaired_followers(
 ) -> PartitionRecord:
     """Return a new partition whose first acks do not wait until a broker learns of it and steps aside."""
     for broker in filter(brokers.impairment, partition.isr):
-        if broker != partition.leader and not is_needed(broker, partition, guarantees, brokers):
+        if _can_leave(broker, partition, guarantees, brokers):
             partition = partition._replace(
                 isr=tuple(replica for replica in partition.isr if replica != broker)
             )
     return partition
 
 
-def can_step_aside(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> bool:
-    """Whether `step_aside` would change any partition."""
-    ranker = LeaderCandidateRanker(brokers)
-    return any(
-        step_aside(broker, partition, 0, stream.guarantees, ranker) is not partition
-        for stream in streams
-        for partition in stream.partitions
-    )
-
-
-def _impairment_in(
+def _can_leave(
     broker: str, partition: PartitionRecord, guarantees: DurabilitySettings, brokers: BrokerRegistry
+) -> bool:
+    is_follower = broker in partition.isr and broker != partition.leader
+    return is_follower and not is_needed(broker, partition, guarantees, brokers)
+
+
+def _relevant(
+    impairment: Impairment, partition: PartitionRecord, guarantees: DurabilitySettings
 ) -> Impairment:
-    impairment = brokers.impairment(broker)
+    """Return the impairment if it matters to the partition, and otherwise NONE."""
     is_irrelevant = partition.paused or (impairment is Impairment.SLOW_DISK and not guarantees.synced)
     return Impairment.NONE if is_irrelevant else impairment
-
-
-def _successors(
-    broker: str, partition: PartitionRecord, guarantees: DurabilitySettings, brokers: BrokerRegistry
-) -> list[str]:
-    rank = _impairment_in(broker, partition, guarantees, brokers).leader_rank
-    others = _active_others(broker, partition, brokers)
-    return [other for other in others if brokers.impairment(other).leader_rank < rank]
 
 
 def _active_others(broker: str, partition: PartitionRecord, brokers: BrokerRegistry) -> list[str]:

@@ -47,7 +47,7 @@ from liftbridge.core.metadata.elections import (
     set_leader,
     set_unclean_leader,
 )
-from liftbridge.core.metadata.impairments import step_aside
+from liftbridge.core.metadata.impairments import leave_isr_if_unneeded, replace_impaired_leader
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.replica_operations import (
     ElectionMode,
@@ -120,6 +120,7 @@ class PartitionChangeSet:
         brokers: the registry, after the operation if that concerns a broker.
         leader_counts: number of partitions that each broker leads.
         compares_logs: whether logs are compared before an eligible replica leads.
+        impaired_transfer: whether impaired brokers transfer their leaderships (`impairments.py`).
     """
 
     def __init__(
@@ -130,12 +131,14 @@ class PartitionChangeSet:
         leader_counts: Mapping[str, int],
         *,
         compares_logs: bool,
+        impaired_transfer: bool,
     ) -> None:
         self._index = index
         self._streams = streams
         self._brokers = brokers
         self._leader_counts = Counter(leader_counts)
         self._compares_logs = compares_logs
+        self._impaired_transfer = impaired_transfer
         self._changed: dict[uuid.UUID, dict[int, PartitionRecord]] = {}
 
     def streams(self) -> Iterator[StreamRecord]:
@@ -187,7 +190,10 @@ class PartitionChangeSet:
         """Apply the impairment of a broker that has repeated its registration."""
         ranker = self._ranker("")
         for stream, partition in self._affected_partitions(operation):
-            changed = step_aside(operation.broker, partition, self._index, stream.guarantees, ranker)
+            changed = partition
+            if partition.leader == operation.broker and not self._impaired_transfer:
+                changed = replace_impaired_leader(partition, self._index, stream.guarantees, ranker)
+            changed = leave_isr_if_unneeded(operation.broker, changed, self._index, stream.guarantees, ranker)
             if changed is not partition:
                 self._put(stream, changed := self._complete_move(stream, changed))
                 yield PartitionChangeResult(stream.stream_id, partition.id, changed)
@@ -355,7 +361,11 @@ class PartitionChangeSet:
         self, change: LeaderChange, stream: StreamRecord, partition: PartitionRecord
     ) -> PartitionRecord:
         if change.leader in partition.isr:
-            return set_leader(partition, change.leader, self._index, stream.guarantees)
+            changed = set_leader(partition, change.leader, self._index, stream.guarantees)
+            if not self._impaired_transfer:
+                return changed
+            ranker = self._ranker("")
+            return leave_isr_if_unneeded(partition.leader, changed, self._index, stream.guarantees, ranker)
         if change.leader in partition.elr or change.mode is ElectionMode.COMPARED:
             partition = set_isr(partition, (), stream.guarantees)
             if change.leader not in partition.elr:

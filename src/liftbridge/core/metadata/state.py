@@ -44,6 +44,7 @@ from liftbridge.core.metadata.features import (
     EXPLICIT_UPGRADE_LEVEL,
     FEATURE_LEVEL,
     GAPS_LEVEL,
+    IMPAIRED_TRANSFER_LEVEL,
     IMPAIRMENTS_LEVEL,
     LANES_LEVEL,
     TOPOLOGY_LEVEL,
@@ -338,7 +339,14 @@ class ClusterState:
 
     def _apply_to_cluster(self, index: int, operation: ClusterOperation) -> ClusterOperationResult:
         compares = max(self._feature_level, level_of(operation)) >= COMPARISON_LEVEL
-        changes = PartitionChangeSet(index, self._by_id, self._brokers, self._led, compares_logs=compares)
+        changes = PartitionChangeSet(
+            index,
+            self._by_id,
+            self._brokers,
+            self._led,
+            compares_logs=compares,
+            impaired_transfer=self.in_effect(IMPAIRED_TRANSFER_LEVEL),
+        )
         if isinstance(operation, BrokerOperation):
             before = self.brokers.get(operation.broker)
             outcome = changes.apply_broker_operation(

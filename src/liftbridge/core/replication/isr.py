@@ -68,9 +68,10 @@ class IsrTracker:
         broker_epochs: the epochs of all active brokers.
         max_lag: how long a member may lag, in the same unit as `now`.
 
-    Attributes, read only:
-        committed: the ISR in the metadata.
-        maximal: that ISR, plus the replicas that unresolved proposals may have added.
+    Attributes:
+        committed: the ISR in the metadata; read only.
+        maximal: that ISR, plus the replicas that unresolved proposals may have added; read only.
+        must_end_epoch: set it to propose even an unchanged ISR, until the partition epoch has changed.
     """
 
     def __init__(
@@ -89,6 +90,7 @@ class IsrTracker:
         self._pending: IsrChange | None = None
         self._possible: set[str] = set()
         self._not_before = float("-inf")
+        self.must_end_epoch = False
         self._update_members()
 
     def _update_members(self) -> None:
@@ -128,6 +130,7 @@ class IsrTracker:
             self._partition = partition
             self._pending = None
             self._possible.clear()
+            self.must_end_epoch = False
             self._update_members()
 
     def propose(
@@ -163,7 +166,7 @@ class IsrTracker:
         )
         # A timed-out proposal may still be applied. If it adds a replica that no longer qualifies, propose
         # again, so that the new partition epoch invalidates it.
-        lingering = not self._possible <= {*staying, *coming}
+        lingering = self.must_end_epoch or not self._possible <= {*staying, *coming}
         if len(staying) == len(self._partition.isr) and not coming and not lost and not lingering:
             return None
         members = tuple((broker, self._broker_epoch(broker, followers)) for broker in (*staying, *coming))

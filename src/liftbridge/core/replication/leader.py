@@ -21,6 +21,8 @@ Invariants:
 - A fetch position from another leader epoch, an earlier run of a broker, an earlier session or an unknown
   broker changes nothing and is answered with `FetchFencedResponse`. So is that of a log with a newer epoch.
 - With fewer committed in-sync replicas than the partition requires, nothing is committed.
+- During a handover, and while a proposed change of the leader can still be applied, no message is acked
+  before it is committed. `lacking_acked` then only decreases.
 - After `retire`, nothing is committed, acked, accepted or proposed.
 """
 
@@ -81,6 +83,7 @@ class LeaderStateMachine(LeaderSteadyState):
         broker_epochs: the known epochs of the active brokers.
         under_min_isr: whether the ISR is too small to commit, so that messages with ack policy ALL may be
             refused.
+        may_be_replaced: whether a change of the leader that this one has proposed can still be applied.
     """
 
     isr: IsrTracker
@@ -112,6 +115,8 @@ class LeaderStateMachine(LeaderSteadyState):
         self.isr = IsrTracker(broker, stream_id, partition, broker_epochs, max_lag)
         self.broker_epochs = broker_epochs
         self._acks = AckLimitTracker(guarantees.unclean_election)
+        self._replaceable_epoch = -1
+        self._only_sends = False
         self._count_isr()
         # Give each in-sync replica the full maximum lag to report its first position.
         self.followers = {
@@ -125,7 +130,7 @@ class LeaderStateMachine(LeaderSteadyState):
         return self.high_watermark + 1 >= self.epoch_start
 
     def _count_isr(self) -> None:
-        self.under_min_isr = len(self.isr.committed) < self.isr.required(self._guarantees)
+        self.under_min_isr = self._only_sends or len(self.isr.committed) < self.isr.required(self._guarantees)
 
     # -- fetch positions
 
@@ -202,11 +207,46 @@ class LeaderStateMachine(LeaderSteadyState):
             self.followers[broker].followed_at if broker in self.followers else NEVER for broker in brokers
         ]
 
+    # -- handing over
+
+    def begin_handover(self) -> None:
+        """Let LEADER acks wait for the commit, until each call is matched by one of `end_handover`."""
+        self._handovers += 1
+
+    def end_handover(self) -> None:
+        self._handovers -= 1
+
+    def lacking_acked(self, broker: str) -> int:
+        """Return how many offsets that may have been acked a possible successor is not known to have.
+
+        Everything from before this epoch counts as acked, because earlier leaders may have acked it.
+        """
+        progress = self.followers.get(broker)
+        confirmed = progress.next_offset if progress is not None and progress.verified else 0
+        acked_end = max(self.epoch_start, self._acks.leader + 1)
+        return max(0, acked_end - max(confirmed, self.high_watermark + 1))
+
+    def expect_replacement(self, partition_epoch: int) -> None:
+        """Record that this leader is about to propose its successor, based on that partition epoch."""
+        self._replaceable_epoch = max(self._replaceable_epoch, partition_epoch)
+        self.may_be_replaced = self.isr.epoch <= self._replaceable_epoch
+
+    def revoke_replacement(self) -> None:
+        """End the partition epoch, so that a proposal that has had no effect so far can never have one."""
+        if self.may_be_replaced:
+            self.isr.must_end_epoch = True
+
+    def only_send(self) -> None:
+        """Stop committing, acking and changing the ISR, but let the followers copy the rest of the log."""
+        self._only_sends = True
+        self._count_isr()
+        self._acks.close()
+
     # -- ISR
 
     def propose(self, now: float, unneeded: Collection[str] = ()) -> IsrChange | None:
         """Return the change of the ISR that should be proposed, if any; see `IsrTracker.propose`."""
-        if self.retired:
+        if self.retired or self._only_sends:
             return None
         basis = LeaderLogState(self.high_watermark, self.epoch_start, self._durable)
         return self.isr.propose(self.followers, basis, now, unneeded)
@@ -244,6 +284,7 @@ class LeaderStateMachine(LeaderSteadyState):
         self.broker_epochs = broker_epochs
         in_sync = self.isr.committed
         self.isr.apply_metadata(partition, broker_epochs)
+        self.may_be_replaced = self.isr.epoch <= self._replaceable_epoch
         for broker in in_sync:
             if broker not in self.isr.committed and broker in self.followers:
                 self.followers[broker].left_isr_at = now

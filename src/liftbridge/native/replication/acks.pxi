@@ -1,7 +1,7 @@
 # Decides which acks may be sent.
 #
-# LEADER: once the message is written (synced, if the stream requires it) and the leader's lease is valid, or once the
-#         message is committed.
+# LEADER: once the message is written (synced, if the stream requires it), the leader's lease is valid and it is not
+#         handing over the partition, or once the message is committed.
 # ALL:    once the message is committed. If the stream allows unclean elections, the lease must be valid too.
 #
 # A leader that is the only in-sync replica commits alone. Normally no other replica can be elected then, however long
@@ -30,26 +30,27 @@ cdef class AckLimitTracker:
     """
 
     cdef bint unclean, is_closed
-    cdef int64_t leader, committed
+    cdef readonly int64_t leader  # the last offset that may have been acked ahead of its commit
+    cdef int64_t committed
 
     def __init__(self, bint unclean):
         self.unclean = unclean
         self.leader = self.committed = -1
 
-    cpdef HighestAckableOffsets limits(self, int64_t end, int64_t high_watermark, bint leased, bint confirmed):
+    cpdef HighestAckableOffsets limits(self, int64_t end, int64_t high_watermark, bint acks_ahead, bint confirmed):
         """Return the current limits.
 
         Arguments:
             end: the offset after the records that the leader has stored as durably as the stream requires.
             high_watermark: the last committed offset.
-            leased: whether the lease is valid, confirmed by the controller or by all possible successors.
+            acks_ahead: whether LEADER acks need not wait for the commit.
             confirmed: whether the controller itself has confirmed the lease.
         """
         if self.is_closed:
             return HighestAckableOffsets()
         if confirmed or not self.unclean:
             self.committed = max(self.committed, high_watermark)
-        if leased:
+        if acks_ahead:
             self.leader = max(self.leader, end - 1)
         return HighestAckableOffsets(max(self.committed, self.leader), self.committed)
 

@@ -9,7 +9,8 @@ cdef class LeaderSteadyState:
 
     cdef public str broker
     cdef public int64_t epoch, epoch_start, high_watermark
-    cdef public bint retired, under_min_isr
+    cdef public bint retired, under_min_isr, may_be_replaced
+    cdef public int _handovers
     cdef public object isr, broker_epochs
     cdef public dict followers
     cdef public object _log, _replicas
@@ -112,11 +113,12 @@ cdef class LeaderSteadyState:
 
     cpdef HighestAckableOffsets acks(self, lease, double now):
         """Return the offsets up to which acks may be sent."""
-        return self._acks.limits(self._end(), self.high_watermark, self.has_lease(lease, now), now < lease.until)
+        cdef bint acks_ahead = not self._handovers and self.has_lease(lease, now)
+        return self._acks.limits(self._end(), self.high_watermark, acks_ahead, now < lease.until)
 
     cpdef bint has_lease(self, lease, double now) except -1:
         """Whether the lease is valid, so that the leader may send acks without consulting other brokers."""
-        if self.retired:
+        if self.retired or self.may_be_replaced:
             return False
         return now < lease.until or lease.is_valid(now, self.followed_at(self.isr.successors))
 

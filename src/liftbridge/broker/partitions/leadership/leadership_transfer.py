@@ -1,13 +1,16 @@
-"""Transfers partition leaderships gracefully when a server stops or a preferred leader returns.
+"""Transfers partition leaderships from a leader that is alive, whatever the reason.
 
-The leader does this itself, for a batch of partitions at a time, because only it knows when all its messages
-are committed:
+The leader does this itself, for a batch of partitions at a time, because only it knows what it has acked:
 
-1. All servers block their gRPC publishers to these partitions. Earlier messages reach the old leader and
+1. The leader stops acking ahead of commits (`broker/replication/handover.py`).
+2. All servers block their gRPC publishers to these partitions. Earlier messages reach the old leader and
    later ones the new leader, so the order of each publisher is preserved.
-2. The leader stops storing messages, and waits until all stored ones are committed and acked.
-3. The leader proposes its successor to the controller, and holds messages that arrive in the meantime for
+3. The leader stops storing messages, and waits until all stored ones are committed and acked.
+4. The leader proposes its successor to the controller, and holds messages that arrive in the meantime for
    that successor (`held_messages.py`).
+
+A stopping leader cuts step 3 short, and an impaired one skips it, because a commit would wait for its disk or
+its network. Servers then resend the messages that have no ack.
 
 Publishers only notice a delay. Programs that publish to NATS directly are not blocked. If the successor has
 been listening, their messages keep their order. Otherwise it joins the old leader's queue group for a few
@@ -18,6 +21,7 @@ A successor that is being repaired gives way to a more complete replica, and so 
 (`successor_choice.py`).
 
 Invariants:
+- A successor is proposed only if it has every message that was acked.
 - Every message is acked once, by one of the two leaders.
 - After an error or a timeout, the current leader stores messages again.
 - A server transfers a leadership only after it has stored the messages that the previous leader held for it.
@@ -33,7 +37,7 @@ import logging
 import secrets
 import uuid
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 
 import trio
@@ -44,6 +48,8 @@ from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.periodic import next_check
+from liftbridge.broker.replication.followers import PartitionFollowerTracker
+from liftbridge.broker.replication.handover import POLL_INTERVAL, Handover
 from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata import operations
@@ -63,6 +69,8 @@ HOLD = PeerRequest("handover.hold", internal_pb2.PartitionsMoving, NOTHING)
 RESUME = PeerRequest("handover.go-on", internal_pb2.PartitionsMoving, NOTHING)
 # The maximum number of partitions transferred together. Their publishers are blocked until all are done.
 BATCH_SIZE = 64
+# An impaired server needs long for each batch, and its publishers are waiting anyway.
+IMPAIRED_BATCH_SIZE = 4096
 # How long to wait for other servers to block their publishers. If this expires, messages may be reordered but
 # are not lost.
 BLOCK_TIMEOUT = 0.2
@@ -78,6 +86,8 @@ TRANSFERS_REMEMBERED = 256
 # The maximum number of partitions for which a server blocks publishers when it shuts down.
 MAX_BLOCKED_PARTITIONS = 10_000
 
+_Propose = Callable[[ChangeLeadersOperation], Awaitable[object]]
+
 logger = logging.getLogger("liftbridge.cluster")
 
 
@@ -85,6 +95,7 @@ class LeadershipTransfer:
     """The coordinator of graceful partition leadership transfers to and from this server.
 
     Arguments:
+        led: the followers of the partitions that this server leads.
         published: waits until NATS has everything that clients have published through this server.
         ingest: the connection that delivers messages to partitions.
     """
@@ -93,6 +104,7 @@ class LeadershipTransfer:
         self,
         controller: MetadataController,
         streams: ReplicaManager,
+        led: Mapping[PartitionKey, PartitionFollowerTracker],
         held_messages: HeldMessageBuffer,
         published: Callable[[], Awaitable[None]],
         ingest: NatsConnection,
@@ -102,6 +114,7 @@ class LeadershipTransfer:
         self._chooser = chooser
         self._controller = controller
         self._streams = streams
+        self._led = led
         self._held_messages = held_messages
         self._published = published
         self._ingest = ingest
@@ -158,6 +171,33 @@ class LeadershipTransfer:
             await trio.sleep_until(next_check(HOLES_POLL_INTERVAL))
             await self._transfer_if_possible(self._chooser.incomplete_leaderships())
 
+    async def transfer_from_impaired(self, changes: Sequence[LeaderChange]) -> None:
+        """Transfer the leaderships whose successors have all acked messages, without waiting for commits."""
+        async with self._turn:
+            ready = list(filter(self._is_handed_over, changes))[:IMPAIRED_BATCH_SIZE]
+            if ready := [change for change in ready if not self._is_outdated(change)]:
+                await self._transfer_batch(ready, 0, force=True, propose=self._controller.submit)
+
+    def followers_of(self, changes: Iterable[LeaderChange]) -> Iterator[PartitionFollowerTracker]:
+        """Return the followers of those partitions that this server is leading."""
+        return filter(None, (self._led.get((change.stream_id, change.partition)) for change in changes))
+
+    def _is_handed_over(self, change: LeaderChange) -> bool:
+        """Whether the successor has every message of the partition that may have been acked."""
+        key = change.stream_id, change.partition
+        if (followers := self._led.get(key)) is not None:
+            return not followers.machine.lacking_acked(change.leader)
+        # A replica that is about to lead could ack messages before the change is applied.
+        replica = self._streams.replica(key)
+        return replica is None or replica.metadata.paused or replica.offline_role is not None
+
+    async def wait_handed_over(self, changes: Sequence[LeaderChange]) -> None:
+        """Wait until the successors have all acked messages. The partitions must be in a `Handover`."""
+        for change in changes:
+            # An event would add work to every fetch.
+            while not (self._is_handed_over(change) or self._is_outdated(change)):  # noqa: ASYNC110
+                await trio.sleep(POLL_INTERVAL)
+
     async def _transfer_if_possible(self, changes: Sequence[LeaderChange]) -> None:
         for first in range(0, len(changes), BATCH_SIZE):
             await self._transfer(changes[first : first + BATCH_SIZE], COMMIT_TIMEOUT, force=False)
@@ -182,7 +222,7 @@ class LeadershipTransfer:
             changes = [change for change in changes if not self._is_outdated(change)]
             if changes:
                 seconds = max(COMMIT_TIMEOUT, began + seconds - trio.current_time())
-                await self._transfer_batch(changes, seconds, force=force)
+                await self._transfer_batch(changes, seconds, force=force, propose=self._controller.propose)
 
     async def _wait_taken_over(self, change: LeaderChange) -> None:
         """Wait until this server has fully taken over the leadership that `change` is about to transfer.
@@ -204,32 +244,51 @@ class LeadershipTransfer:
         partition = self._partition(change)
         return partition is None or partition.epoch > change.epoch
 
-    async def _transfer_batch(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
+    async def _transfer_batch(
+        self, changes: Sequence[LeaderChange], seconds: float, *, force: bool, propose: _Propose
+    ) -> None:
         keys = [(change.stream_id, change.partition) for change in changes]
-        async with self._clients_blocked(keys):
-            # Without a timeout, an unresponsive NATS server would keep publishers blocked even after another
-            # server has taken over.
-            with trio.move_on_after(seconds) as flushing, suppress(NatsUnavailableError):
-                await self._ingest.flush()
-            if flushing.cancelled_caught and not force:
-                logger.info("leaderships were not transferred: NATS does not answer")
-                return
-            held = [holding for key in keys if (holding := self._hold(key)) is not None]
-            try:
-                with trio.move_on_after(seconds) as waiting:
-                    for leader_role, _ in held:
-                        await leader_role.wait_committed()
-                if waiting.cancelled_caught:
-                    logger.info("some messages of partitions that get a new leader are not committed")
-                if force or not waiting.cancelled_caught:
-                    await self._controller.propose(ChangeLeadersOperation(tuple(changes)))
-                    with trio.move_on_after(self._held_messages.timeouts.transfer_start):
-                        await self._held_messages.taken(keys)
-            except MetadataError as error:
-                logger.info("leaderships were not transferred: %s", error.text)
-            finally:
-                for _, intake in held:
-                    intake.resume()
+        with Handover() as handover:
+            handover.set_partitions(self.followers_of(changes))
+            async with self._clients_blocked(keys):
+                # Without a timeout, an unresponsive NATS server would keep publishers blocked even after
+                # another server has taken over.
+                with trio.move_on_after(seconds) as flushing, suppress(NatsUnavailableError):
+                    await self._ingest.flush()
+                if flushing.cancelled_caught and not force:
+                    logger.info("leaderships were not transferred: NATS does not answer")
+                    return
+                held = [holding for key in keys if (holding := self._hold(key)) is not None]
+                try:
+                    with trio.move_on_after(seconds) as waiting:
+                        for leader_role, _ in held:
+                            await leader_role.wait_committed()
+                        await self.wait_handed_over(changes)  # also of partitions that are not storing
+                    if waiting.cancelled_caught:
+                        logger.info("some messages of partitions that get a new leader are not committed")
+                    if force or not waiting.cancelled_caught:
+                        await self._propose_successors(changes, propose)
+                finally:
+                    for _, intake in held:
+                        intake.resume()
+
+    async def _propose_successors(self, changes: Sequence[LeaderChange], propose: _Propose) -> None:
+        """Propose the changes that lose no acked message, and wait until the successors have taken over."""
+        if not (changes := list(filter(self._is_handed_over, changes))):
+            return
+        for change in changes:
+            for followers in self.followers_of([change]):
+                followers.machine.expect_replacement(change.epoch)
+        try:
+            await propose(ChangeLeadersOperation(tuple(changes)))
+        except MetadataError as error:
+            logger.info("leaderships were not transferred: %s", error.text)
+            return
+        finally:
+            for followers in self.followers_of(changes):
+                followers.revoke_replacement()
+        with trio.move_on_after(self._held_messages.timeouts.transfer_start):
+            await self._held_messages.taken((change.stream_id, change.partition) for change in changes)
 
     def _hold(self, key: PartitionKey) -> tuple[LeaderRole, NatsIntake] | None:
         """Queue a partition's new messages for the next leader. Returns None if that is not possible."""
@@ -279,8 +338,8 @@ class LeadershipTransfer:
     # -- on the controller
 
     async def change_leaders(self, operation: ChangeLeadersOperation) -> None:
-        """Ask the current leaders to transfer leaderships. If a leader does not respond, commit the leader
-        change without its cooperation. Raises MetadataError."""
+        """Ask the current leaders to transfer leaderships. One that does not respond keeps them, because it
+        may have acked messages that nobody else has. If it is dead, the end of its session replaces it."""
         by_leader: dict[str, list[LeaderChange]] = {}
         for change in operation.changes:
             stream = self._controller.state.stream_by_id(change.stream_id)
@@ -290,7 +349,6 @@ class LeadershipTransfer:
             batch = ChangeLeadersOperation(tuple(changes))
             if isinstance(response := await self._requests.ask(leader, TRANSFER, batch), NoResponse):
                 logger.info("%s does not transfer its leaderships: %s", leader, response)
-                await self._controller.propose(batch)
 
 
 def _request_for(keys: Sequence[PartitionKey]) -> internal_pb2.PartitionsMoving:

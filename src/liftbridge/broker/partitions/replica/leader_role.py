@@ -82,6 +82,7 @@ class LeaderRole(ReplicaRole):
         "_ingest",
         "_intake",
         "_log",
+        "_owns_followers",
         "_replica",
         "_sink",
         "_timer",
@@ -92,6 +93,7 @@ class LeaderRole(ReplicaRole):
     def __init__(self, replica: ReplicaLog, intake: NatsIntake) -> None:
         super().__init__()
         self._intake = intake
+        self._owns_followers = True
         services = replica.services
         self._replica = replica
         self._log = replica.log
@@ -198,6 +200,17 @@ class LeaderRole(ReplicaRole):
             since = int(max(self._clock() - seconds * 1e9, 0))
             self._intake.begin_gap(since, "a deposed leader was still in its load-balance group")
 
+    def hand_over_followers(self) -> PartitionFollowerTracker | None:
+        """If followers lack acked messages, let them go on copying after this role has ended.
+
+        The caller has to end the result.
+        """
+        if self.followers is None or not self.followers.lacking_acked():
+            return None
+        self.followers.machine.only_send()
+        self._owns_followers = False
+        return self.followers
+
     def stop_for_successor(self, cause: str) -> None:
         """Stop storing, and send negative acks for all unacknowledged messages, but not for future ones."""
         self._direct_path.copier.send_held()  # before those of the next leader
@@ -226,7 +239,7 @@ class LeaderRole(ReplicaRole):
         )
         if self._intake.state in LEADING:
             self._intake.unsubscribe()
-        if self.followers is not None:
+        if self.followers is not None and self._owns_followers:
             self.followers.end()
         self._ingest.resume_reads(self)
         for source in _LEADER_PROBLEMS:

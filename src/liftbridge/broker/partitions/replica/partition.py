@@ -379,13 +379,16 @@ class PartitionReplica:
         if offline is not None:
             offline.explain(problem)
         else:
+            offline = OfflineRole(problem)
             if self.leader_role is not None:
                 self.leader_role.stop(str(problem), Reason.UNKNOWN)
+                if not (offline.is_lost or self.closing):
+                    offline.followers = self.leader_role.hand_over_followers()
             if self.stream.group:  # instead of refusing messages, so that NATS picks another stream
                 self.intake.unsubscribe()
-            offline = OfflineRole(problem)
             self.transition(ReplicaEvent.FAILED, offline)
-            candidacy.withdraw(self.replica_log, lost=offline.is_lost)
+            if offline.followers is None:  # otherwise the replica's task withdraws it after the handover
+                candidacy.withdraw(self.replica_log, lost=offline.is_lost)
         self.intake.refuse_messages(Reason.UNKNOWN, str(offline.problem))
         self._problem_changed()
 
@@ -587,6 +590,8 @@ class PartitionReplica:
     def step_down(self) -> None:
         """Stop leading. Messages that arrive from here on are neither stored nor acked here."""
         self.is_named_leader = False
+        if self.offline_role is not None:
+            self.offline_role.drop_followers()
         if self.leader_role is None:
             self._update_intake()  # it may have been refusing messages
             return
