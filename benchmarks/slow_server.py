@@ -1,6 +1,6 @@
 """The latency of acks while one of three servers has a full or slow disk.
 
-    python benchmarks/slow_server.py [--rate 2000] [--only "2 s"] [--saturate MINUTES]
+    python benchmarks/slow_server.py [--rate 2000] [--only "2 s"] [--ack leader] [--saturate MINUTES]
 
 Producers on grpcio stubs send keyed batches at a steady rate, and resend them as the manual says. One at each
 server publishes to a stream with 100 partitions, three replicas and a minimum ISR of 2. Another one, at a
@@ -10,6 +10,7 @@ at which its batch was due. Each fault gets a new cluster, and is injected by `t
 The table has the 99th percentiles: before the fault, from `RECOVERY_SECONDS` after its beginning, and for the
 second stream during the whole fault. The recovery is the time until the last batch that took over twice the
 longest healthy latency was acked, within the first `RECOVERY_SECONDS` and any backlog that they leave.
+Afterwards the stream is read, and the run fails if it lacks an acked message.
 
 `--saturate` instead runs the events workload of `throughput.py` without a pause and without a fault, and
 reports whether any server was impaired or any replica left the in-sync replicas.
@@ -38,6 +39,7 @@ from tables import machine_line, table
 from liftbridge.bench import machine
 from liftbridge.client import Move
 from liftbridge.client.sync import connect
+from liftbridge.proto import api_pb2
 
 sys.path += [str(HERE.parent / "tests" / folder) for folder in ("support", "system")]
 from chaos import machine as faulty
@@ -56,10 +58,16 @@ def _p99(producers: list[Producer], since: float, until: float) -> float:
     return statistics.quantiles(latencies(producers, since, until), n=100)[-1]
 
 
-async def _measure(cluster: Deployment, victim: int, cause_fault: Callable[[], None], rate: int) -> list[str]:
-    size = rate // BATCHES_PER_SECOND // 4
-    main = [Producer(each.address, "events", size, BATCHES_PER_SECOND) for each in cluster.servers]
-    other = [Producer(cluster.servers[(victim + 1) % 3].address, "elsewhere", size, BATCHES_PER_SECOND)]
+async def _measure(
+    cluster: Deployment, victim: int, cause_fault: Callable[[], None], options: argparse.Namespace
+) -> tuple[list[str], set[bytes]]:
+    """Return the figures, and the keys of the main stream's acked messages."""
+    policy = api_pb2.AckPolicy.Value(options.ack.upper())
+    size = options.rate // BATCHES_PER_SECOND // 4
+    main = [Producer(each.address, "events", size, BATCHES_PER_SECOND, policy) for each in cluster.servers]
+    other = [
+        Producer(cluster.servers[(victim + 1) % 3].address, "elsewhere", size, BATCHES_PER_SECOND, policy)
+    ]
     works = [work() for each in main + other for work in (each.produce, each.keep_calling)]
     tasks = asyncio.gather(*works)
     await asyncio.sleep(WARM_UP_SECONDS + HEALTHY_SECONDS)
@@ -81,7 +89,17 @@ async def _measure(cluster: Deployment, victim: int, cause_fault: Callable[[], N
         _p99(other, healthy, began - 1),
         _p99(other, began, end),
     )
-    return [f"{max([began, *late]) - began:.1f}", *(f"{each:,.0f}" for each in figures)]
+    row = [f"{max([began, *late]) - began:.1f}", *(f"{each:,.0f}" for each in figures)]
+    return row, set().union(*(each.acked_keys for each in main))
+
+
+def _count_lost(cluster: Deployment, acked_keys: set[bytes]) -> int:
+    lost = set(acked_keys)
+    with connect(cluster.address) as client:
+        for partition in range(PARTITIONS):
+            with client.subscribe("events", partition=partition, start="earliest", stop="latest") as messages:
+                lost.difference_update(message.key for message in messages)
+    return len(lost)
 
 
 def _create_streams(cluster: Deployment, *, is_controller: bool) -> int:
@@ -109,11 +127,12 @@ def _run(fault: str, role: str, directory: Path, options: argparse.Namespace) ->
     settings = replace(THREE_DEFAULT, environment=environment)
     with deployments.liftbridge(settings, directory, directory, options.python) as cluster:
         victim = _create_streams(cluster, is_controller=role == "controller")
-        figures = asyncio.run(
-            _measure(cluster, victim, lambda: FAULTS[fault](machines[victim]), options.rate)
+        figures, acked_keys = asyncio.run(
+            _measure(cluster, victim, lambda: FAULTS[fault](machines[victim]), options)
         )
         machines[victim].well()
-    return [fault, role, *figures]
+        lost = _count_lost(cluster, acked_keys)
+    return [fault, role, *figures, str(lost)]
 
 
 def _saturate(directory: Path, options: argparse.Namespace) -> None:
@@ -141,6 +160,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--rate", type=int, default=2000, help="messages per second of all producers (2000)")
     parser.add_argument("--only", default="", help="the faults whose names contain this text")
+    parser.add_argument("--ack", choices=("all", "leader"), default="all", help="the ack policy (all)")
     parser.add_argument("--saturate", type=float, metavar="MINUTES", help="overload healthy servers instead")
     parser.add_argument("--python", default=sys.executable, help="the interpreter of the servers")
     options, facts, rows = parser.parse_args(), machine.describe(), []
@@ -152,7 +172,8 @@ def main() -> None:
                 rows.append(_run(fault, role, Path(directory).resolve(), options))
             print(" | ".join(rows[-1]), file=sys.stderr, flush=True)
     head = ["fault", "server", "recovery, s", "p99 ms: healthy", "then", "other stream: healthy", "then"]
-    print(f"### a slow server\n\n{table(head, rows)}\n{machine_line(facts)}")
+    print(f"### a slow server\n\n{table([*head, 'lost'], rows)}\n{machine_line(facts)}")
+    sys.exit(any(row[-1] != "0" for row in rows))
 
 
 if __name__ == "__main__":

@@ -14,9 +14,16 @@ from liftbridge.proto import api_pb2
 
 
 class Producer:
-    """A numbered producer. `acks` has the time at which each batch was due, and that of its ack."""
+    """A numbered producer. `acks` has the time at which each batch was due, and that of its ack.
 
-    def __init__(self, address: str, stream: str, batch_size: int, batches_per_second: int) -> None:
+    `acked_keys` has the keys of all acked messages, which are random.
+    """
+
+    def __init__(
+        self, address: str, stream: str, batch_size: int, batches_per_second: int, policy: int = api_pb2.ALL
+    ) -> None:
+        self._policy = policy
+        self.acked_keys: set[bytes] = set()
         self._rate = batches_per_second
         self.acks: list[tuple[float, float]] = []
         self.unanswered: dict[str, tuple[api_pb2.PublishBatchRequest, float]] = {}
@@ -33,7 +40,7 @@ class Producer:
             request = api_pb2.PublishBatchRequest(
                 stream=self._stream,
                 partition=api_pb2.PublishRequest.PARTITION_BY_KEY,
-                ackPolicy=api_pb2.ALL,
+                ackPolicy=self._policy,
                 producer=producer,
                 number=batch * self._size,
                 unacked=len(self.unanswered) * self._size,
@@ -56,7 +63,9 @@ class Producer:
             with suppress(grpc.RpcError):
                 async for response in method(_drain(queue)):
                     assert not (response.refusals or response.HasField("error")), response
-                    self.acks.append((self.unanswered.pop(response.correlationId)[1], time.monotonic()))
+                    request, due = self.unanswered.pop(response.correlationId)
+                    self.acks.append((due, time.monotonic()))
+                    self.acked_keys.update(message.key for message in request.messages)
             await asyncio.sleep(0.1)
 
 
