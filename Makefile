@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h'
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-all test-long mutants torture sim virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-repeat planted-bugs chaos chaos-mirrors chaos-nats busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-all test-long mutants torture sim virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-acked virtual-repeat planted-bugs chaos chaos-mirrors chaos-nats busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -36,6 +36,7 @@ help:
 	@echo "make virtual-nats  fail NATS servers and ours under plain messages, in virtual time for MINUTES=60"
 	@echo "make virtual-interest  let NATS subscribers come and go while copies are dropped, in virtual time for MINUTES=60"
 	@echo "make virtual-isolation  check latencies and refusals beside a slow or full server, in virtual time for MINUTES=60"
+	@echo "make virtual-acked  change leaders on congested links, and look for lost LEADER acks, for MINUTES=60"
 	@echo "make virtual-repeat  check that a hundred random runs give the same log twice"
 	@echo "make planted-bugs  plant bugs in the real code, and check that each is found; BUGS= selects some"
 	@echo "make chaos   run real servers under faults for MINUTES=5, and check the clients' history"
@@ -140,9 +141,9 @@ chaos: $(VENV)/.test
 	  $(if $(SERVER_SOURCE),--server-source $(SERVER_SOURCE))
 
 # MINUTES is the CPU time of all workers together, and 0 means no limit. A search continues where the last one stopped.
-virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-repeat planted-bugs: MINUTES = 60
-virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-repeat planted-bugs: WORKERS ?= $(CORES)
-virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-repeat: $(VENV)/.test
+virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-acked virtual-repeat planted-bugs: MINUTES = 60
+virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-acked virtual-repeat planted-bugs: WORKERS ?= $(CORES)
+virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-acked virtual-repeat: $(VENV)/.test
 	$(BIN)/python tests/virtual/search.py $(@:virtual-%=%) --minutes $(MINUTES) --workers $(WORKERS) --lines \
 	  $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only '$(ONLY)') $(if $(FAILURES),--failures $(FAILURES))
 

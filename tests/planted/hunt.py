@@ -11,6 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from acked_messages import ACKED_MESSAGES
 from follower_reads import FOLLOWER_READS
 from keyed_streams import KEYED_STREAMS
 from ordered_queues import ORDERED_QUEUES
@@ -30,6 +31,7 @@ BUGS = {
         *PUBLISH_LANES,
         *FOLLOWER_READS,
         *WRITE_AHEAD,
+        *ACKED_MESSAGES,
     )
 }
 FOUND = 1  # the exit status of both pytest and the search

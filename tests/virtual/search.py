@@ -7,6 +7,7 @@
     nats     plain messages for two streams while NATS servers and servers fail, without end
     interest subscribers on NATS that come and go while copies are dropped and servers fail, without end
     isolation  producers beside a slow, full or dead server, with expiring tokens, without end
+    acked    leaders on congested links that give up their partitions for every reason, without end
     all      the single faults of the leader, and then all of these but damage in turn
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
 
@@ -101,12 +102,18 @@ def isolation_runs(seed: int) -> Iterator[Run]:
         yield Run(isolation.__name__, "test_bystanders", isolation.draw_case(random.Random(each)), each)
 
 
+def acked_runs(seed: int) -> Iterator[Run]:
+    for each in itertools.count(seed * 10**6):
+        yield Run("test_virtual_acked", "test_random_causes", {}, each)
+
+
 def planned_runs(kind: str, seed: int) -> Iterator[Run]:
     endless = {
         "groups": group_runs,
         "nats": nats_runs,
         "interest": interest_runs,
         "isolation": isolation_runs,
+        "acked": acked_runs,
     }
     if kind == "damage":
         return damage_runs(seed)
@@ -130,7 +137,7 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
 def source_version() -> str:
     """Return a digest of everything that decides the result of a run."""
     digest = hashlib.sha256()
-    for name in ("matrix", "random", "damage", "groups", "nats_cluster", "interest", "isolation"):
+    for name in ("matrix", "random", "damage", "groups", "nats_cluster", "interest", "isolation", "acked"):
         digest.update((TESTS / f"virtual/test_virtual_{name}.py").read_bytes())
     for folder in (
         line_counts.source_directory(),
@@ -216,7 +223,18 @@ def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument(
         "kind",
-        choices=("matrix", "random", "damage", "groups", "nats", "interest", "isolation", "all", "repeat"),
+        choices=(
+            "matrix",
+            "random",
+            "damage",
+            "groups",
+            "nats",
+            "interest",
+            "isolation",
+            "acked",
+            "all",
+            "repeat",
+        ),
     )
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(

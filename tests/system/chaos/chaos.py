@@ -484,7 +484,7 @@ class Chaos:
             {
                 "acked ALL": len(history.acked),
                 "acked LEADER": len(history.acked_by_leader),
-                "lost after an ack LEADER": history.lost,
+                "lost after an ack LEADER": len(history.lost),
                 "refused": len(history.refused),
                 "results of latest": history.latest_answers,
                 "read": len(history.read),

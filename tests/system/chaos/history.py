@@ -3,7 +3,7 @@
 A history has what was sent, what was acked and where, and what readers got. At the end it is compared with
 what the replicas hold. Every value is sent once, or resent with an id or a producer number, so it is stored
 at most once. A message without an ack may be lost, and so may one that only a former leader has acked; the
-latter are counted.
+latter are listed, so that the caller can check whether that leader has died.
 
 Invariants (docs/internals/replication.md has all):
 * a message that was acked `ALL` or was read stays at its offset;
@@ -54,7 +54,7 @@ class History:
         read: what readers got, by offset.
         refused: the errors of messages that were definitely refused, by value.
         latest_answers: how many results of `latest` were checked.
-        lost: after `check`, how many messages were lost that only their leader had acked.
+        lost: after `check`, the lost messages that only their leader had acked.
     """
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class History:
         self.refused: dict[bytes, str] = {}
         self.latest_answers = 0
         self.findings: list[str] = []
-        self.lost = 0
+        self.lost: list[bytes] = []
         self._behind: dict[bytes, int] = {}  # by value that was sent: the newest offset acked before
         self._newest = -1
         self._latest = -1
@@ -168,7 +168,7 @@ class History:
                 yield f"{value!r} was acked at {offset}, where {final.get(offset)} is"
         # Two may lead for a moment when leadership moves, and both get what comes from NATS: what one of them
         # has acked alone is lost with its log then, and the other one has the message elsewhere.
-        self.lost = sum(places.get(value) != offset for value, offset in self.acked_by_leader.items())
+        self.lost = [value for value, offset in self.acked_by_leader.items() if places.get(value) != offset]
 
     def _check_order(self, final: Mapping[int, Held]) -> Iterator[str]:
         for value, count in Counter(held.value for held in final.values()).items():

@@ -9,7 +9,8 @@ Invariants:
 from __future__ import annotations
 
 import json
-from collections import Counter
+import math
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, field
@@ -59,6 +60,7 @@ class Cluster:
         tasks: a nursery for background tasks, which are cancelled when the scenario ends.
         token: the token of `client`, if the servers need one.
         kills: how often each server was killed.
+        deaths: for each server, the beginning and the end of each time that it was killed, crashed or paused.
         nats: the name of the cluster's first NATS server in the network.
         nats_cluster: all its NATS servers. Call its `grow` before `form` to have three.
     """
@@ -71,6 +73,7 @@ class Cluster:
         self.names: tuple[str, ...] = ()
         self.token: str | None = None
         self.kills: Counter[str] = Counter()
+        self.deaths: defaultdict[str, list[tuple[float, float]]] = defaultdict(list)
         self.machines: dict[str, Machine] = {}
         self.disks: dict[str, Disk] = {}
         self.directories: dict[str, Path] = {}
@@ -149,6 +152,7 @@ class Cluster:
         except Exception as error:
             world.log(text := f"{process.name} has crashed:\n{describe(error)}")
             life.error = error
+            self.deaths[process.name].append((world.now(), world.now()))
             if not (process.machine.disk.fails or life.may_fail):
                 world.faults.append(text)
         world.log(f"{process.name} has exited")
@@ -195,6 +199,7 @@ class Cluster:
             world.log(f"kill {name}{' and drop what it has not synced' if power_lost else ''}")
             if self.is_alive(name):
                 self.kills[name] += 1
+                self.deaths[name].append((world.now(), world.now()))
                 self._end(self._lives[name])
             if power_lost:
                 machine = self.machines[name]
@@ -204,10 +209,12 @@ class Cluster:
     def pause(self, name: str) -> None:
         """Act like SIGSTOP: no task of the server runs, but its sockets still accept data."""
         world.log(f"pause {name}")
+        self.deaths[name].append((world.now(), math.inf))
         self._lives[name].process.pause()
 
     def resume(self, name: str) -> None:
         world.log(f"resume {name}")
+        self.deaths[name] = [(begin, min(end, world.now())) for begin, end in self.deaths[name]]
         self._lives[name].process.resume()
 
     def _end(self, life: _Life) -> None:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import _socket
 import errno
 import itertools
+import math
 import select
 import socket
 from collections import deque
@@ -29,7 +30,9 @@ from virtual_cluster.world import world
 PORTS = {"nats-s": 4222, "nats-m": 4223, "nats-s2": 4224, "nats-s3": 4225}
 PORTS |= {f"s{number}": 9000 + number for number in range(1, 10)}
 PORTS |= {f"m{number}": 9100 + number for number in range(1, 10)}
+PACKET_BYTES = 16384  # on a link with a limited rate
 FULL_BUFFER_RETRY = 0.01  # seconds
+FORGOTTEN_SECONDS = 3  # until servers have replaced the connections that were forgotten
 _READABLE_ONCE = select.EPOLLIN | select.EPOLLONESHOT
 
 Route = tuple[str, str]  # the names of the sender and the receiver
@@ -56,6 +59,7 @@ class _Direction:
         self.label = f"{route[0]}>{route[1]} #{port}".encode()
         self.unwritten = b""
         self.delayed: deque[tuple[float, bytes]] = deque()  # with their arrival times; empty data is the end
+        self.unsent: deque[bytes] = deque()  # the packets that wait for a link with a limited rate
         self.ended = self.forgotten = False
 
 
@@ -74,6 +78,9 @@ class Network:
         self._refused: set[Route] = set()
         self._latency = 0.0
         self._delays: dict[Route, float] = {}
+        self._rates: dict[Route, float] = {}
+        self._cut_periods: list[tuple[Route, float, float]] = []
+        self._cut_since: dict[Route, float] = {}
         self._held: list[tuple[Route, Callable[[], None]]] = []
         self._directions: dict[int, _Direction] = {}  # by the descriptor that they read
         self._senders = select.epoll()
@@ -84,22 +91,26 @@ class Network:
         """Let nothing pass between `one` and `others`, without telling either side."""
         world.log(f"cut {one} from {', '.join(others)}")
         self._cuts.update(pair for other in others for pair in ((one, other), (other, one)))
+        self._record_cuts()
 
     def cut_one_way(self, source: str, target: str) -> None:
         """Let nothing pass from `source` to `target`. Open connections still carry data the other way."""
         world.log(f"cut the way from {source} to {target}")
         self._cuts.add((source, target))
+        self._record_cuts()
 
     def refuse(self, source: str, target: str) -> None:
         """Close the connections that `source` has opened to `target`, and refuse new ones."""
         world.log(f"refuse {source} at {target}")
         self._refused.add((source, target))
+        self._record_cuts()
         for direction in self._opened(source, target):
             self._close(direction)
 
     def forget(self, source: str, target: str) -> None:
         """Act like a NAT gateway that forgets the open connections of `source` to `target`. New ones work."""
         world.log(f"forget the connections of {source} to {target}")
+        self._cut_periods.append(((source, target), world.now(), world.now() + FORGOTTEN_SECONDS))
         for direction in self._opened(source, target):
             direction.forgotten = direction.reverse.forgotten = True
 
@@ -113,6 +124,11 @@ class Network:
         world.log(f"the links between {one} and {', '.join(others)} take {seconds:g} s")
         self._delays |= {pair: seconds for other in others for pair in ((one, other), (other, one))}
 
+    def limit(self, one: str, others: list[str], bytes_per_second: float) -> None:
+        """Limit the rate of each connection from `one` to `others`, which must have a `delay`."""
+        world.log(f"each connection from {one} to {', '.join(others)} carries {bytes_per_second:g} bytes/s")
+        self._rates |= {(one, other): bytes_per_second for other in others}
+
     def heal(self, one: str | None = None, *others: str) -> None:
         """End all cuts and refusals, or those of `one`, or those between `one` and `others`."""
         world.log(f"heal {one or 'the network'}{' and ' if others else ''}{', '.join(others)}")
@@ -122,9 +138,25 @@ class Network:
 
         self._cuts = set(filter(stays, self._cuts))
         self._refused = set(filter(stays, self._refused))
+        self._record_cuts()
         held, self._held = self._held, []
         for route, arrive in held:
             self._travel(route, arrive)
+
+    def _record_cuts(self) -> None:
+        broken = self._cuts | self._refused
+        self._cut_periods += [
+            (route, since, world.now()) for route, since in self._cut_since.items() if route not in broken
+        ]
+        self._cut_since = {route: self._cut_since.get(route, world.now()) for route in broken}
+
+    def cut_periods(self, one: str, others: list[str]) -> list[tuple[float, float]]:
+        """Return the beginning and the end of each cut between `one` and any of `others`."""
+        periods = [
+            *self._cut_periods,
+            *((route, since, math.inf) for route, since in self._cut_since.items()),
+        ]
+        return [(since, until) for route, since, until in periods if one in route and {*route} & {*others}]
 
     def _opened(self, source: str, target: str) -> list[_Direction]:
         return [each for each in self._directions.values() if each.opener and each.route == (source, target)]
@@ -194,7 +226,7 @@ class Network:
         """Send on its way what the processes have written. Call this before time passes."""
         for descriptor, _ in self._senders.poll(0):
             direction = self._directions[descriptor]
-            if self._delays.get(direction.route) or direction.delayed:
+            if self._delays.get(direction.route) or direction.delayed or direction.unsent:
                 self._take_delayed(direction)
             else:
                 self._travel(direction.route, partial(self._deliver, direction))
@@ -205,6 +237,25 @@ class Network:
         with suppress(OSError):
             if data := direction.read.recv(BUFFER_BYTES):
                 self._senders.modify(direction.read, _READABLE_ONCE)
+        if self._rates.get(direction.route, math.inf) == math.inf and not direction.unsent:
+            self._send_delayed(direction, data)
+            return
+        is_idle = not direction.unsent
+        direction.unsent += (
+            data[start : start + PACKET_BYTES] for start in range(0, len(data) or 1, PACKET_BYTES)
+        )
+        if is_idle:
+            self._begin_packet(direction)
+
+    def _begin_packet(self, direction: _Direction) -> None:
+        def end_packet() -> None:
+            self._send_delayed(direction, direction.unsent.popleft())
+            if direction.unsent:
+                self._begin_packet(direction)
+
+        world.call_soon(end_packet, len(direction.unsent[0]) / self._rates[direction.route])
+
+    def _send_delayed(self, direction: _Direction, data: bytes) -> None:
         delay = self._delays[direction.route]
         direction.delayed.append((world.now() + delay, data))
         if len(direction.delayed) == 1:

@@ -56,12 +56,14 @@ class Probes:
 
     Attributes:
         existing: the names of streams that certainly exist at the moment.
+        leader_ack_times: when each message with the policy LEADER was acked.
         next_offsets: the first offset that the subscriber of each server has not got.
     """
 
     def __init__(self, cluster: Cluster, work: programs.Workload) -> None:
         self._cluster, self._work, self._history = cluster, work, work.history
         self.existing = {STREAM}
+        self.leader_ack_times: dict[bytes, float] = {}
         self.next_offsets = dict.fromkeys(cluster.names, 0)
 
     async def run_publishers(self) -> None:
@@ -98,6 +100,8 @@ class Probes:
         self._history.acks(value, ack.offset, by_all=by_all)
         if by_all:
             self._work.succeeds(ACKS)
+        else:
+            self.leader_ack_times[value] = world.now()
 
     async def publish(self, name: str, *, by_all: bool = True) -> None:
         """Publish a new message through a server. Raises `FAILURES`."""

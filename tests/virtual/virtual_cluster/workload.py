@@ -24,6 +24,7 @@ from liftbridge.client import Client
 from virtual_cluster import side_streams
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.keyed_stream import KeyedStream
+from virtual_cluster.leader_acks import unexcused_losses
 from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.plain_stream import AUDIT, PlainStream
 from virtual_cluster.probes import FAILURES, TIMEOUT, Probes
@@ -196,6 +197,8 @@ class Workload:
                 replicas["the mirror"] = await side_streams.mirrored(self._mirror, partition.high_watermark)
             await self._wait_for_readers(partition.high_watermark)
             _expect_none(self.history.check(replicas, partition.leader))
+            lost = {value: self._probes.leader_ack_times[value] for value in self.history.lost}
+            _expect_none(unexcused_losses(self._cluster, lost))
             _expect_none(self._truncations.check(partition.leader))
             _expect_none(await self._aging.check(client) + await self._ordered.check(client))
             await self._check_jobs(client)

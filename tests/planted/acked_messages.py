@@ -1,0 +1,33 @@
+"""Bugs with which a leader that is alive loses messages that it has acked with the policy LEADER."""
+
+from planted_bug import Bug, Edit
+
+_TEST = "tests/virtual/test_virtual_acked.py::test_live_leader_hands_over_what_it_has_acked"
+
+ACKED_MESSAGES = (
+    Bug(
+        "impaired-leader-keeps-its-tail",
+        [
+            Edit(
+                "broker/partitions/leadership/leadership_transfer.py",
+                "return not followers.machine.lacking_acked(change.leader)",
+                "return True",
+            )
+        ],
+    ),
+    Bug(
+        "registration-replaces-leader",
+        [Edit("core/metadata/replicas.py", " and not self._impaired_transfer:", ":")],
+        [_TEST],
+    ),
+    Bug(
+        "stuck-leader-keeps-its-tail",
+        [Edit("broker/cluster/failover.py", "await sessions.hand_over_all()", "pass")],
+        [_TEST],
+    ),
+    Bug(
+        "failed-log-keeps-its-tail",
+        [Edit("broker/partitions/replica/partition.py", "self.leader_role.hand_over_followers()", "None")],
+        [_TEST],
+    ),
+)
