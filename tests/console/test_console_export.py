@@ -36,7 +36,7 @@ def test_export_has_what_fits_in_the_order_of_the_list(console, stubs):
     text, last = export(console, name, key="odd", exact=1)
     assert values_in(text) == [str(number) for number in range(1, 30, 2)]
     assert (last["count"], last["scanned"]) == (15, 30)
-    assert last["end"] == {"limited": False, "problems": [], "notes": []}
+    assert last["end"] == {"limited": False, "problems": [], "notes": [], "uncovered": []}
     text, last = export(console, name, text="2", start="latest", back=1, count=3)
     assert (values_in(text), last["end"]["limited"]) == (["29", "28", "27"], True)
     assert not export(console, name, count=30)[1]["end"]["limited"]

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 
 import trio
 
@@ -30,7 +30,7 @@ from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupRe
 from liftbridge.broker.stream_state.description import has_server_subject
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form, whole_appends
 from liftbridge.broker.stream_state.state import ExportedStream, export_stream, state_blocks
-from liftbridge.proto import backup_pb2
+from liftbridge.proto import backup_pb2, cluster_pb2
 from liftbridge.protocol.names import CURSORS_STREAM, DEAD_LETTER_SUFFIX
 
 BLOCK_BYTES = 1 << 20
@@ -75,6 +75,7 @@ class StreamExporter:
         self._servers_are_older = False
         self._created: dict[str, int] = {}
         """The creation time of each stream, which distinguishes it from a later stream of the same name."""
+        self._removed: list[backup_pb2.OffsetRange] = []  # what the next block has to list
 
     @property
     def saved(self) -> list[str]:
@@ -125,6 +126,9 @@ class StreamExporter:
     ) -> None:
         for (name, number), found in sorted(contents.items()):
             if name not in self.gaps or not self.gaps[name].deleted:
+                self._removed = (
+                    [backup_pb2.OffsetRange(next=found.first_offset)] if found.first_offset else []
+                )
                 with self._noting_deletion(name):
                     await self._write_partition(name, number, found, advance)
 
@@ -199,6 +203,7 @@ class StreamExporter:
             self.lost_positions[name] = backup_pb2.Gap(stream=name, reason=exported.problem, positions=True)
             self._reporter.note(gap_text(self.lost_positions[name], self._what))
         exported.description.created = info.creation_timestamp
+        exported.description.inventory = (await self._inventory(info)).SerializeToString()
         await self._write(backup_pb2.Block(stream=exported.description))
         for block in state_blocks(name, exported.items):
             await self._write(block)
@@ -212,6 +217,24 @@ class StreamExporter:
         if found is not None and (has_queues or has_server_subject(dead, found.subject)):
             self._names.append(dead)
             self._added.add(dead)
+
+    async def _inventory(self, info: lc.StreamInfo) -> cluster_pb2.FetchInventoryResponse:
+        """Return an inventory for each partition, which proves nothing if its leader has not answered."""
+        asked_at = time.time_ns()
+        inventories = {number: cluster_pb2.PartitionInventory(partition=number) for number in info.partitions}
+        with suppress(lc.PermissionDeniedError):  # reading the messages fails too, which is reported
+            reported = await self._client.cluster._inventories(info.name, list(info.partitions))
+            inventories |= {each.partition: each for each in reported}
+        if of_older_servers := [each for each in inventories.values() if each.next < 0]:
+            contents = await self._client.cluster.contents([info.name])
+            for each in of_older_servers:
+                found = contents.get((info.name, each.partition), lc.PartitionContents())
+                each.next = max(found.next_offset, 0)
+                each.is_mirror = found.mirror_time is not None
+                end_time = asked_at if found.mirror_time is None else found.mirror_time
+                if found.next_offset >= 0 and end_time:
+                    each.marks.add(offset=each.next, time=max(end_time, found.newest_time or 0))
+        return cluster_pb2.FetchInventoryResponse(partitions=inventories.values())
 
     async def _contents(self) -> dict[tuple[str, int], lc.PartitionContents]:
         """Return the bounds of the partitions that can be read."""
@@ -295,6 +318,8 @@ class StreamExporter:
             block.messages.stream = name
             block.messages.partition = number
             block.messages.messages.extend(pending)
+            block.messages.removed.extend(self._removed)
+            self._removed.clear()
             end.messages += len(pending)
             end.next_offset = max(end.next_offset, offset_of(pending[-1]) + 1)
             end.checksum = checksum_of(pending, end.checksum)
@@ -324,12 +349,14 @@ class StreamExporter:
             del pending[whole_appends(pending) :]
         if pending:
             await write()
+        end.removed.extend(self._removed)
         await self._write(backup_pb2.Block(partition_end=end))
         self.messages += end.messages
         advance(left)
 
     def _record_overtaken(self, gap: lc.Gap) -> None:
         """Take note of messages that were removed during the export. The client has logged a warning."""
+        self._removed.append(backup_pb2.OffsetRange(first=gap.first, next=gap.next))
 
     async def _messages(
         self, name: str, number: int, found: lc.PartitionContents

@@ -43,7 +43,7 @@ from liftbridge.client._streams.stream_subjects import (
     subjects_of,
 )
 from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscription
-from liftbridge.client._subscribe.coverage import period_between, warn_of_uncovered
+from liftbridge.client._subscribe.coverage import offsets_between, period_between, report_uncovered
 from liftbridge.client._subscribe.default_partition import DefaultPartitionSubscription
 from liftbridge.client._subscribe.latest import LatestMessageSearch
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
@@ -831,7 +831,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
     ) -> None:
         """Log what a subscription between two positions would, for a reader that does not open one."""
         period = period_between(older, newer)
-        await warn_of_uncovered(self._router, stream, partition, period, self._options.timeout)
+        offsets = offsets_between(older, newer)
+        await report_uncovered(self._router, stream, [partition], period, self._options.timeout, offsets)
 
     def _consumer_until(
         self, ends: StreamEnds, group: str, *, start: StartPosition, only: SubscriptionFilter

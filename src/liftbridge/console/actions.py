@@ -6,7 +6,7 @@ The page displays the command line while the user fills in a form, even if the c
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Any
 
 from liftbridge import client as lc
@@ -18,6 +18,7 @@ from liftbridge.admin.streams.key_erasure import erase_key
 from liftbridge.admin.values import after_offset, subject_list
 from liftbridge.console import queue_actions as queues
 from liftbridge.console.arguments import OFFERED_SETTINGS, ActionArguments, setting, setting_flag
+from liftbridge.console.message_model import uncovered_documents
 from liftbridge.console.responses import ApiError
 from liftbridge.console.wording import counted, sentence_start
 from liftbridge.util.quantities import INT64_MAX
@@ -316,7 +317,12 @@ async def _changed_positions(client: lc.Client, given: ActionArguments, *, dry_r
         stream=given.text("stream", ""),
         dry_run=dry_run,
     )
-    return {"count": len(changed), "positions": [asdict(each) for each in changed[:_MAX_PLAN_ROWS]]}
+    positions = [
+        {"stream": each.stream, "partition": each.partition, "before": each.before, "after": each.after}
+        for each in changed[:_MAX_PLAN_ROWS]
+    ]
+    uncovered = uncovered_documents(period for each in changed for period in each.uncovered)
+    return {"count": len(changed), "positions": positions, "uncovered": uncovered}
 
 
 async def _reset(client: lc.Client, given: ActionArguments) -> Document:

@@ -4,8 +4,8 @@ The response has one JSON line for each chunk of the file, and the page assemble
 show progress, and detect a response that a proxy or a restart has truncated.
 
 Invariants:
-- The last line has the field `end`, which reports whether the export was cut off by its size or count limit
-  and which partitions could not be read.
+- The last line has the field `end`, which reports whether the export was cut off by its size or count limit,
+  which partitions could not be read, and which parts of the period may lack messages.
 - A line is sent at least every second while the browser keeps reading, so that no proxy times out.
 - An export stops when its request is cancelled, and soon after its user loses access.
 """
@@ -23,7 +23,7 @@ from starlette.types import Receive, Scope, Send
 from liftbridge import client as lc
 from liftbridge.admin.reading.time_order import Batches
 from liftbridge.console.export_formats import ExportFormat
-from liftbridge.console.message_model import MessagePosition
+from liftbridge.console.message_model import MessagePosition, uncovered_documents
 from liftbridge.console.messages import MessageQuery
 from liftbridge.console.responses import to_api_error
 from liftbridge.console.tail import ACCESS_CHECK_INTERVAL, send_lines
@@ -70,6 +70,7 @@ class ExportResponse:
     async def _write(self, send: Send) -> None:
         async with AsyncExitStack() as stack:
             sources = {}
+            uncovered = list[lc.UncoveredPeriod]()
             for number in self._query.partitions:
                 subscription = self._query.subscription(self._client, number, self._query.start)
                 try:
@@ -77,6 +78,7 @@ class ExportResponse:
                 except lc.LiftbridgeError as error:
                     self._add_problem(number, error)
                 else:
+                    uncovered += subscription.uncovered
                     sources[number] = await stack.enter_async_context(
                         aclosing(self._found(number, subscription))
                     )
@@ -84,9 +86,8 @@ class ExportResponse:
                 aclosing(in_time_order(sources, reverse=self._query.backward))
             )
             limited = await self._add_all(merged, send)
-        await self._send(
-            send, end={"limited": limited, "problems": self._problems, "notes": self._form.notes()}
-        )
+        end = {"limited": limited, "problems": self._problems, "notes": self._form.notes()}
+        await self._send(send, end={**end, "uncovered": uncovered_documents(uncovered)})
 
     async def _add_all(self, merged: Batches, send: Send) -> bool:
         """Add messages to the file, and return whether a limit cut the export short."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import base64
 import re
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import TypedDict
 
 from liftbridge.client import Message
 from liftbridge.console.responses import ApiError
+from liftbridge.protocol.coverage import UncoveredPeriod, describe_uncovered
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.names import ADDED_HEADERS
 
@@ -147,3 +149,11 @@ def parse_position(text: str) -> MessagePosition:
     if found is None:
         raise ApiError(400, f"{text[:60]!r} is not a position in a stream", "Begin at the newest messages.")
     return MessagePosition(*map(int, found.groups()))
+
+
+def uncovered_documents(periods: Iterable[UncoveredPeriod]) -> list[dict[str, object]]:
+    """Return a sentence for the page about each part of a period that may lack messages, with its periods."""
+    return [
+        {"text": text, "periods": list(map(asdict, described))}
+        for text, described in describe_uncovered(periods)
+    ]

@@ -20,8 +20,14 @@ from operator import itemgetter
 import anyio
 
 from liftbridge import client as lc
-from liftbridge.client import Message, Progress, StartPosition, StopPosition, Timestamp
-from liftbridge.console.message_model import PREVIEW_BYTES, MessageFilter, MessagePosition, message_document
+from liftbridge.client import Message, Progress, StartPosition, StopPosition, Timestamp, UncoveredPeriod
+from liftbridge.console.message_model import (
+    PREVIEW_BYTES,
+    MessageFilter,
+    MessagePosition,
+    message_document,
+    uncovered_documents,
+)
 from liftbridge.console.responses import ApiError, to_api_error
 
 READ_TIMEOUT = 4.0
@@ -103,6 +109,7 @@ class _PartitionScanState:
     """Whether the partition was read to its end."""
     scanned: int = 0
     problem: str = ""
+    uncovered: Sequence[UncoveredPeriod] = ()
 
 
 async def browse(client: lc.Client, query: MessageQuery) -> dict[str, object]:
@@ -134,6 +141,8 @@ async def _read(
         async with limit:
             try:
                 async with subscription:
+                    if query.after is None and not query.backward:  # later pages start at times of their own
+                        part.uncovered = subscription.uncovered
                     while progress := await subscription.progress():
                         if _take(query, part, progress):
                             return
@@ -178,6 +187,7 @@ def _merged(query: MessageQuery, parts: dict[int, _PartitionScanState]) -> dict[
     document: dict[str, object] = {
         "scanned": sum(part.scanned for part in parts.values()),
         "problems": [{"partition": number, "text": text} for number, text in sorted(problems.items())],
+        "uncovered": uncovered_documents(each for part in parts.values() for each in part.uncovered),
     }
     if None in open_ends:
         # A partition has not responded at all, so it is unknown which message comes first.

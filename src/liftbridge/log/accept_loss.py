@@ -24,6 +24,7 @@ from pathlib import Path
 
 from liftbridge.log.files import SEGMENT_SUFFIX, replace_log_file
 from liftbridge.log.header import SegmentHeader
+from liftbridge.log.lost_offsets import add_lost_offsets
 from liftbridge.log.manifest import UNKNOWN_START, Manifest
 from liftbridge.log.range_repair import undamaged_parts
 from liftbridge.log.recovery import DamagedLogRange, recover
@@ -82,6 +83,7 @@ def repair(
                 damaged.first_offset == damaged.next_offset for damaged in damage
             )
             if rewrites:
+                add_lost_offsets(directory, ((each.first_offset, each.next_offset) for each in damage))
                 _rewrite_as_sparse(sealed, stream_id, partition)
             repaired.append(RepairedSegment(sealed.path, kept, damage, rewrites))
     return repaired

@@ -1,21 +1,79 @@
-"""The parts of a requested period for which a stream or a backup may lack messages.
+"""Decides which parts of a requested period a read may lack.
 
-Nobody records the times of removed messages. An uncovered period therefore extends to the nearest messages
-that still exist, and it may have had no messages at all.
+Every source of messages describes a partition as an `Inventory`: the offsets that it lacks, and marks that
+relate offsets to times. Only `find_uncovered` turns that into periods, for all readers.
 
-Tests: tests/cli/transfer/test_backup_history.py.
+| source | its inventory comes from |
+|---|---|
+| a leader or a data directory | `broker/partitions/reading/inventory.py` |
+| a backup file | `backup/file_inventory.py` |
+| backups in object storage | `backup/objects/history.py` |
+
+Nobody records the times of missing messages. An uncovered period therefore extends to the nearest marks, and
+it may have had no messages at all. Offsets that compaction, expiry or an erasure has emptied are not missing.
+
+Invariant: a period counts as covered only if the marks prove that no missing offset belongs to it.
+
+Tests: tests/protocol/test_coverage.py, tests/cli/transfer/test_complete_reads.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+import enum
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
+from itertools import accumulate
+from typing import TYPE_CHECKING, NamedTuple
 
 from liftbridge.util.formatting import time_as_text
 
+if TYPE_CHECKING:
+    from liftbridge.proto import cluster_pb2
+
 EARLIEST = -(1 << 63)
 LATEST = (1 << 63) - 1
-REMOVED = "older messages have been removed, for example by retention or a purge"
+ALL_OFFSETS = range(LATEST)
+
+
+class Cause(enum.Enum):
+    """Why messages are missing. Programs see the name in lower case, and people the value."""
+
+    REMOVED = "older messages have been removed, for example by retention or a purge"
+    LOST = "messages were lost to a damaged disk, or removed before a mirror had copied them"
+    UNCLEAN_ELECTION = "an unclean election or a recovery may have lost messages"
+    UNCOMMITTED = "its messages are not committed yet; see `liftbridge cluster status`"
+    MIRROR_LAGS = "the stream is a mirror, and had not copied these messages yet"
+    NOT_KEPT = "the kept backups do not reach back that far"
+    BETWEEN_BACKUPS = "retention or a purge has removed messages between two backups"
+    OVERTAKEN = "retention or a purge has removed messages while the backup was reading"
+    NOT_BACKED_UP = "its messages were stored or committed later than the backup"
+    NOT_READ = "the last backup lacks the stream, or could not read the partition"
+    MISSED_DELETIONS = (
+        "compaction has removed deletions between two backups, so only the later one is used; read the "
+        "earlier one by its number for the values that were deleted or replaced since"
+    )
+    TRUNCATED = (
+        "the partition has lost its newest messages, and others may have their offsets; read an earlier "
+        "backup by its number for the lost ones"
+    )
+    RECREATED = "the stream was recreated then; end the read earlier to get the messages of its predecessor"
+    UNKNOWN = "the servers could not be asked whether messages are missing"
+
+    @property
+    def label(self) -> str:
+        return self.name.lower()
+
+    @classmethod
+    def of(cls, label: str) -> Cause:
+        """Return the cause with a label. One that a later release has added counts as a loss."""
+        return cls.__members__.get(label.upper(), cls.LOST)
+
+
+# A period without a start begins with whatever is oldest, so these are not part of it.
+_BEFORE_THE_OLDEST = (Cause.REMOVED, Cause.NOT_KEPT, Cause.RECREATED)
+# A period without an end ends with the source. With these, the read ends earlier than that.
+_CUT_SHORT = (Cause.NOT_READ, Cause.UNCOMMITTED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +88,8 @@ class UncoveredPeriod:
     """The end, in ns since the epoch."""
     reason: str
     """Why messages may be missing, for people."""
+    cause: str = ""
+    """The same for programs, such as `removed` or `lost`. Later versions may add names."""
 
 
 @dataclass(frozen=True)
@@ -47,33 +107,149 @@ class Period:
     def has_end(self) -> bool:
         return self.until != LATEST
 
-    def uncovered(
-        self, stream: str, partition: int, reason: str, *, after: int = EARLIEST, before: int = LATEST
-    ) -> list[UncoveredPeriod]:
-        """Return the part of this period that lies between two times, or nothing if there is none.
-
-        A period without a start begins with whatever is oldest, so nothing before that is uncovered.
-        """
-        if after >= self.until or before <= self.since or (after == EARLIEST and not self.has_start):
-            return []
-        return [UncoveredPeriod(stream, partition, max(after, self.since), min(before, self.until), reason)]
+    @property
+    def is_bounded(self) -> bool:
+        """Whether the read names a time at all. Otherwise it asks for whatever the source has."""
+        return self.has_start or self.has_end
 
 
-def describe_uncovered(periods: Iterable[UncoveredPeriod]) -> list[str]:
-    """Return sentences for people. Overlapping periods of a stream with the same reason share a sentence."""
-    groups: list[tuple[UncoveredPeriod, set[int]]] = []
+class TimeMark(NamedTuple):
+    """The fact that messages below an offset are not newer than a time, and all others are not older."""
+
+    offset: int
+    time: int
+
+
+def marks_of_message(offset: int, timestamp: int) -> list[TimeMark]:
+    return [TimeMark(offset, timestamp), TimeMark(offset + 1, timestamp)]
+
+
+class MissingOffsets(NamedTuple):
+    """Offsets whose messages a source lacks."""
+
+    cause: Cause
+    offsets: range
+
+
+class ReplacedMessages(NamedTuple):
+    """Messages between two times that may be missing, although other messages have taken their offsets."""
+
+    cause: Cause
+    after: int = EARLIEST
+    before: int = LATEST
+
+
+@dataclass
+class Inventory:
+    """What a source knows about one partition.
+
+    Attributes:
+        end: the offset from which on the source has no messages.
+        beyond_end: why there may be messages from `end` on, or None if the source is the end of the stream.
+    """
+
+    stream: str
+    partition: int
+    end: int = 0
+    beyond_end: Cause | None = None
+    missing: list[MissingOffsets] = field(default_factory=list)
+    marks: list[TimeMark] = field(default_factory=list)
+    replaced: list[ReplacedMessages] = field(default_factory=list)
+
+    @classmethod
+    def decode(cls, stream: str, message: cluster_pb2.PartitionInventory) -> Inventory:
+        """Return the inventory that a leader has reported, for a reader that waits for commits."""
+        return cls(
+            stream,
+            message.partition,
+            message.next,
+            Cause.MIRROR_LAGS if message.is_mirror else None,
+            [MissingOffsets(Cause.of(each.cause), range(each.first, each.next)) for each in message.missing],
+            [TimeMark(each.offset, each.time) for each in message.marks],
+            [ReplacedMessages(Cause.of(each.cause), each.after, each.before) for each in message.replaced],
+        )
+
+    def encode_into(self, message: cluster_pb2.PartitionInventory) -> None:
+        message.partition = self.partition
+        message.next = self.end
+        message.is_mirror = self.beyond_end is Cause.MIRROR_LAGS
+        for cause, offsets in self.missing:
+            message.missing.add(cause=cause.label, first=offsets.start, next=offsets.stop)
+        for offset, time in self.marks:
+            message.marks.add(offset=offset, time=time)
+        for cause, after, before in self.replaced:
+            message.replaced.add(cause=cause.label, after=after, before=before)
+
+
+def find_uncovered(
+    inventory: Inventory, period: Period, offsets: range = ALL_OFFSETS
+) -> list[UncoveredPeriod]:
+    """Return the parts of a period in which a read of `offsets` may lack messages, oldest first."""
+    if not period.is_bounded:
+        return []
+    missing = list(inventory.missing)
+    if inventory.beyond_end is not None and (period.has_end or inventory.beyond_end in _CUT_SHORT):
+        missing.append(MissingOffsets(inventory.beyond_end, range(inventory.end, LATEST)))
+    timeline = _Timeline(inventory.marks)
+    spans = [
+        (cause, *timeline.around(asked))
+        for cause, lacked in missing
+        if (asked := range(max(lacked.start, offsets.start), min(lacked.stop, offsets.stop)))
+    ]
+    first_time, last_time = timeline.around(offsets)
+    spans += (
+        each
+        for each in inventory.replaced
+        if (offsets.start <= 0 or each.before >= first_time) and each.after <= last_time
+    )
+    return [
+        UncoveredPeriod(
+            inventory.stream,
+            inventory.partition,
+            max(after, period.since),
+            min(before, period.until),
+            cause.value,
+            cause.label,
+        )
+        for cause, after, before in sorted(spans, key=lambda span: span[1:])
+        if after < period.until and before > period.since
+        if period.has_start or cause not in _BEFORE_THE_OLDEST
+    ]
+
+
+class _Timeline:
+    """The marks of a partition, arranged for searches by offset."""
+
+    def __init__(self, marks: Iterable[TimeMark]) -> None:
+        ordered = sorted(marks)
+        times = [mark.time for mark in ordered]
+        self._offsets = [mark.offset for mark in ordered]
+        self._newest_up_to = list(accumulate(times, max, initial=EARLIEST))
+        self._oldest_from = list(accumulate(reversed(times), min, initial=LATEST))[::-1]
+
+    def around(self, offsets: range) -> tuple[int, int]:
+        """Return the times between which the messages at some offsets were stored."""
+        after = self._newest_up_to[bisect_right(self._offsets, offsets.start)]
+        before = self._oldest_from[bisect_left(self._offsets, offsets.stop)]
+        return min(after, before), max(after, before)  # marks contradict each other if a clock was set back
+
+
+def describe_uncovered(periods: Iterable[UncoveredPeriod]) -> Iterator[tuple[str, list[UncoveredPeriod]]]:
+    """Yield sentences for people, each with its periods. Those that overlap for one reason share one."""
+    groups: list[tuple[UncoveredPeriod, list[UncoveredPeriod]]] = []
     for period in sorted(periods, key=lambda each: (each.stream, each.reason, each.since)):
         if groups and _overlaps(groups[-1][0], period):
-            merged, partitions = groups[-1]
-            groups[-1] = replace(merged, until=max(merged.until, period.until)), partitions
+            merged, members = groups[-1]
+            groups[-1] = replace(merged, until=max(merged.until, period.until)), members
         else:
-            groups.append((period, set()))
-        groups[-1][1].add(period.partition)
-    return [
-        f"the period from {time_as_text(period.since or 1)} to {time_as_text(period.until)} is not covered "
-        f"in {_partitions_text(partitions)} of stream {period.stream!r}: {period.reason}"
-        for period, partitions in sorted(groups, key=lambda group: (group[0].stream, group[0].since))
-    ]
+            groups.append((period, []))
+        groups[-1][1].append(period)
+    for merged, members in sorted(groups, key=lambda group: (group[0].stream, group[0].since)):
+        since = "the beginning" if merged.since == EARLIEST else time_as_text(merged.since or 1)
+        until = "the end" if merged.until == LATEST else time_as_text(merged.until)
+        verb = "may not be" if merged.cause == Cause.UNKNOWN.label else "is not"
+        where = f"{_partitions_text({each.partition for each in members})} of stream {merged.stream!r}"
+        yield f"the period from {since} to {until} {verb} covered in {where}: {merged.reason}", members
 
 
 def _overlaps(earlier: UncoveredPeriod, later: UncoveredPeriod) -> bool:

@@ -14,14 +14,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from liftbridge.backup.coverage import FileCoverage
 from liftbridge.backup.file_format import BackupFileError, check_complete, gap_text, read_blocks
+from liftbridge.backup.file_inventory import BackupFileInventory
 from liftbridge.client._subscribe.subscription import logger
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client._tables.table import MessageChunk, SourceItem, TableError
 from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.native._table import PartitionScanCursor, frames_of_backup
 from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.protocol.coverage import Cause, UncoveredPeriod, find_uncovered
 
 
 class BackupFileSource:
@@ -76,13 +77,20 @@ class BackupFileSource:
             each: PartitionScanCursor(query.first or 0, query.last, query.since, query.until)
             for each in self._partitions
         }
-        coverage = FileCoverage(query.period)
+        inventory = BackupFileInventory()
+        unchecked = set(self._partitions)
+        reported = set[UncoveredPeriod]()
         with self._opened() as file:
             size = os.fstat(file.fileno()).st_size
             for block in read_blocks(file, str(self._path)):
-                for period in coverage.uncovered_at(block):
-                    if period.stream == query.stream and period.partition in spans:
-                        yield period
+                inventory.add(block)
+                if block.messages.stream == query.stream and block.messages.partition in unchecked:
+                    # Report the start at once, because the reader may stop before the end.
+                    unchecked.remove(block.messages.partition)
+                    for period in self._uncovered(inventory, block.messages.partition):
+                        if period.cause == Cause.REMOVED.label:
+                            reported.add(period)
+                            yield period
                 frames = bytearray()
                 number = block.messages.partition
                 if block.messages.stream == query.stream and number in spans:
@@ -96,7 +104,13 @@ class BackupFileSource:
                 if enough is not None and number in enough:
                     spans.pop(number, None)
                 if all(span.done for span in spans.values()):
-                    return
+                    break
+        for number in self._partitions:
+            yield from (period for period in self._uncovered(inventory, number) if period not in reported)
+
+    def _uncovered(self, inventory: BackupFileInventory, number: int) -> list[UncoveredPeriod]:
+        query = self._query
+        return find_uncovered(inventory.of(query.stream, number), query.period, query.offsets)
 
     def _drop_if_complete(self, end: backup_pb2.PartitionEnd, spans: dict[int, PartitionScanCursor]) -> None:
         """Remove a partition from `spans` once all its messages have been read.

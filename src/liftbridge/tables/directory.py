@@ -24,9 +24,8 @@ from liftbridge.client.values import Gap
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log.errors import LogError
 from liftbridge.native._table import PartitionScanCursor
-from liftbridge.proto import api_pb2
-from liftbridge.protocol.coverage import REMOVED, UncoveredPeriod
-from liftbridge.protocol.grpc_messages import split_messages
+from liftbridge.protocol.coverage import find_uncovered
+from liftbridge.tables.directory_inventory import inventory_of_files
 from liftbridge.tables.partition_files import PartitionSegmentReader
 
 
@@ -39,7 +38,8 @@ class DataDirectorySource:
         self._ranges: dict[PartitionSegmentReader, range] = {}
         with _table_errors(path):
             OfflineDirectory.open(path, Purpose.READ)
-            directory, purged, self.shares_subjects = _find_stream(path, query.stream)
+            directory, purged, self._stream = _find_stream(path, query.stream)
+            self.shares_subjects = self._stream is not None and self._stream.shares_subjects
             self.partition_count = len(purged)
             for number in query.chosen(purged):
                 if not (directory / str(number)).is_dir():
@@ -59,7 +59,9 @@ class DataDirectorySource:
         for files, offsets in self._ranges.items():
             span = PartitionScanCursor(offsets.start, offsets.stop - 1, query.since, query.until)
             with _table_errors(files.directory):
-                yield from self._uncovered(files, offsets)
+                if query.period.is_bounded:
+                    inventory = inventory_of_files(query.stream, self._stream, files, self._now)
+                    yield from find_uncovered(inventory, query.period, query.offsets)
                 for found in files.read(span, self._now):
                     if isinstance(found, range):
                         yield Gap(query.stream, files.number, found.start, found.stop)
@@ -70,21 +72,6 @@ class DataDirectorySource:
                     if enough is not None and files.number in enough:
                         break
             before += len(offsets)
-
-    def _uncovered(self, files: PartitionSegmentReader, offsets: range) -> list[UncoveredPeriod]:
-        """Return the part of the period that precedes the oldest message of a partition."""
-        period = self._query.period
-        if not period.has_start or not (end := files.offsets().stop):
-            return []
-        removed_until = self._now
-        for frames in files.read(PartitionScanCursor(offsets.start, end - 1), self._now):
-            if frames and not isinstance(frames, range):
-                oldest = api_pb2.Message.FromString(split_messages(bytes(frames))[0])
-                if not oldest.offset:
-                    return []
-                removed_until = oldest.timestamp
-                break
-        return period.uncovered(self._query.stream, files.number, REMOVED, before=removed_until)
 
 
 @contextmanager
@@ -102,21 +89,21 @@ def _table_errors(path: Path) -> Iterator[None]:
         raise TableError(f"{path} cannot be read: {error}; `liftbridge log verify` checks it") from error
 
 
-def _find_stream(path: Path, name: str) -> tuple[Path, dict[int, int], bool]:
-    """Return a stream's directory, the offset below which each partition was purged, and `shares_subjects`.
+def _find_stream(path: Path, name: str) -> tuple[Path, dict[int, int], StreamRecord | None]:
+    """Return a stream's directory, the offset below which each partition was purged, and its metadata.
 
     `name` may also be the stream's UUID, which works even if the server has lost its metadata.
     """
     with suppress(ValueError, FileNotFoundError):
         directory = path / "streams" / str(uuid.UUID(name))
-        return directory, {int(each.name): 0 for each in directory.iterdir() if each.name.isdecimal()}, False
+        return directory, {int(each.name): 0 for each in directory.iterdir() if each.name.isdecimal()}, None
     streams = _streams(path)
     if name not in streams:
         text = f"{path} has no stream {name!r}; it has {', '.join(sorted(streams)) or 'none'}"
         raise NotFoundError.of(Reason.STREAM_NOT_FOUND, text)
     stream = streams[name]
     purged = {each.id: each.purged for each in stream.partitions}
-    return path / "streams" / str(stream.stream_id), purged, stream.shares_subjects
+    return path / "streams" / str(stream.stream_id), purged, stream
 
 
 def _streams(path: Path) -> Mapping[str, StreamRecord]:

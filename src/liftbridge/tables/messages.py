@@ -16,10 +16,11 @@ from contextlib import closing
 from operator import attrgetter
 
 from liftbridge.broker.stream_state.messages import decode_stored
+from liftbridge.client._subscribe.coverage import log_uncovered
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client._tables.table import MessageChunk, TableError
 from liftbridge.client.values import Gap, Message, message_from
-from liftbridge.protocol.coverage import UncoveredPeriod, describe_uncovered
+from liftbridge.protocol.coverage import UncoveredPeriod
 from liftbridge.protocol.grpc_messages import split_messages
 from liftbridge.tables.sources import open_source
 
@@ -27,7 +28,7 @@ from liftbridge.tables.sources import open_source
 class StoredMessages:
     """The messages that a query selects from a source. Raises NotFoundError, TableError and ValueError.
 
-    `note` is told about messages that the source lacks.
+    `note` is told about messages that are removed during the read. Uncovered periods are logged.
     """
 
     def __init__(self, source: str, query: TableQuery, note: Callable[[str], None]) -> None:
@@ -61,8 +62,7 @@ class StoredMessages:
                     elif item.frames:
                         yield item
         finally:
-            for text in describe_uncovered(uncovered):
-                self._note(text)
+            log_uncovered(uncovered)
 
     def _merged(self, chunks: Iterable[MessageChunk]) -> Iterator[Message]:
         extents: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)

@@ -21,6 +21,7 @@ from liftbridge.client._tables.table import MessageChunk, SourceItem, TableError
 from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.native._table import PartitionScanCursor
 from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.protocol.coverage import find_uncovered
 from liftbridge.tables.backup import frames_in_span, gap_affects
 
 
@@ -31,7 +32,7 @@ class ObjectBackupSource:
         self._query = query
         with _table_errors():
             self._reader = ObjectBackupReader(url, lambda text: logger.warning("%s", text))
-            manifest, uncovered = self._reader.manifest([query.stream], query.period)
+            manifest, inventories = self._reader.manifest([query.stream], query.period)
         self._manifest = manifest
         store = self._reader.store
         if query.stream not in manifest.streams:
@@ -44,7 +45,10 @@ class ObjectBackupSource:
         stored = manifest.partitions.get(query.stream, {})
         self._partitions = [stored[number] for number in numbers if number in stored]
         self._uncovered = [
-            each for each in uncovered if each.stream == query.stream and each.partition in numbers
+            each
+            for inventory in inventories
+            if inventory.stream == query.stream and inventory.partition in numbers
+            for each in find_uncovered(inventory, query.period, query.offsets)
         ]
         if not query.period.has_start and any(
             each.first_offset > (query.first or 0) for each in self._partitions

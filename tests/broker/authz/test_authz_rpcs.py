@@ -206,6 +206,7 @@ async def test_operators_need_the_action_of_the_same_name(tmp_path, rpc):
         "RestoreState": "RestoreMessages",
         "SkipMessage": "ResetGroup",
         "DeleteGroupStream": "DeleteGroup",
+        "FetchInventory": "Subscribe",
     }.get(rpc, rpc)
     message = SimpleNamespace(
         stream="*", add_subjects=[], source="*", subject="", resume=False, has_cursors=False

@@ -20,7 +20,7 @@ RELEASED = {
     "metadata": ["propose", "read", "register"],
     "mirrors": ["copy-state", "ends"],
     "nats": ["path"],
-    "partitions": ["count", "find-time", "settled"],
+    "partitions": ["count", "find-time", "inventory", "settled"],
     "queues": ["change", "describe", "isolate", "letters", "store"],
     "replicas": ["compare_range", "explain", "read_range"],
     "server": ["clock", "health", "stops"],

@@ -160,7 +160,7 @@ def test_gap_is_reported_by_the_backup_and_by_reads_of_its_period(shared, archiv
 
     found, (gap,) = archive.read(midnights[0])
     assert found == [*of_day(0, 1), b"last"]
-    assert midnights[1] < gap.since < midnights[2] < resumed < gap.until
+    assert midnights[2] < gap.since < resumed < gap.until
     assert archive.read(midnights[0], midnights[1]) == (of_day(0), [])
     for command in (["restore", url, "--dry-run"], ["subscribe", name, "--source", url]):
         assert "is not covered in partition 0" in cli(None, *command, "--from", at(midnights[0])).err
@@ -291,7 +291,7 @@ def test_recreated_and_deleted_streams_have_histories_of_their_own(shared, archi
     other = create(stubs)
     cli(shared, "backup", other, "-o", url)
     found, (gap,) = archive.read(new)
-    assert (found, "lack the stream" in gap.reason) == ([b"new"] * 12, True)
+    assert (found, gap.cause) == ([b"new"] * 12, "not_read")
     restorable = cli(None, "restore", url, "--dry-run", "--from", at(new), "--json").documents
     assert [each["stream"] for each in restorable] == [other]
 

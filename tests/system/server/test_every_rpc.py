@@ -129,6 +129,9 @@ ROWS = {
     "/liftbridge.cluster.Cluster/DescribeStreams": operators(
         cluster.DescribeStreamsRequest(), "DescribeStreams", reads=True
     ),
+    "/liftbridge.cluster.Cluster/FetchInventory": Row(
+        cluster.FetchInventoryRequest(stream="s"), "Subscribe", reads=True
+    ),
     "/liftbridge.cluster.Cluster/DescribeGroups": operators(
         cluster.DescribeGroupsRequest(), "DescribeGroups", reads=True
     ),

@@ -9,9 +9,11 @@ Invariants:
 - A stream's history holds backups of only one stream of that name: the last one created before the end.
 - The last offsets of a partition's objects ascend. Objects may overlap, and a reader skips what it has had.
 - An erasure that any added backup lists applies to all messages, including those of much older backups.
-- Offsets that no backup has read are reported as uncovered periods.
+- A partition takes messages from later backups until its marks prove that it has reached the end of the
+  period. The times of backups choose only the settings and the consumer state.
+- The inventories list all offsets that no backup has read. `protocol/coverage.py` turns them into periods.
 
-Tests: tests/cli/transfer/test_backup_history.py.
+Tests: tests/cli/transfer/test_backup_history.py, tests/cli/transfer/test_complete_reads.py.
 """
 
 from __future__ import annotations
@@ -21,28 +23,22 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import dropwhile, takewhile
 from operator import attrgetter
 
-from liftbridge.backup.coverage import BACKUP_ENDS
+from liftbridge.backup.file_inventory import recorded_inventories
 from liftbridge.backup.objects.manifest import BackupManifest
 from liftbridge.core.metadata.erasures import KEPT, keys_at
+from liftbridge.core.offset_ranges import without
 from liftbridge.proto import api_pb2, backup_pb2
-from liftbridge.protocol.coverage import EARLIEST, LATEST, Period, UncoveredPeriod
+from liftbridge.protocol.coverage import (
+    EARLIEST,
+    Cause,
+    Inventory,
+    MissingOffsets,
+    Period,
+    ReplacedMessages,
+    TimeMark,
+)
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 
-_NOT_KEPT = "the kept backups do not reach back that far"
-_BETWEEN_BACKUPS = "retention or a purge has removed messages between two backups"
-_NOT_READ = "the later backups lack the stream, or could not read the partition"
-_MISSED_DELETIONS = (
-    "compaction has removed deletions between two backups, so only the later one is used; read the earlier "
-    "one by its number for the values that were deleted or replaced since"
-)
-_TRUNCATED = (
-    "the partition has lost its newest messages, and others may have their offsets; read an earlier backup "
-    "by its number for the lost ones"
-)
-_MIRROR_LAGS = "the stream is a mirror, and had not copied these messages at its last backup"
-_RECREATED = "the stream was recreated then; end the read earlier to get the messages of its predecessor"
-
-_first_offset = attrgetter("first_offset")
 _last_offset = attrgetter("last_offset")
 
 IsStored = Callable[[backup_pb2.StoredObject], bool]
@@ -93,8 +89,7 @@ class _PartitionHistory:
     Attributes:
         stored: the merged entry. Its `next_offset` is -1 until a backup could read the partition.
         end: the offset up to which backups have read the partition.
-        read_at: when the last backup was made that could read all of it.
-        mirror_time: the time up to which it had all messages then. `LATEST` unless it was a mirror.
+        is_current: whether the last backup that was added could read all of it.
         replaced_from: the lowest offset from which on no message with an unlisted erasure is left.
     """
 
@@ -109,23 +104,49 @@ class _PartitionHistory:
         )
         self.erasures = _ErasureHistory(first.erasures)
         self.end = 0
-        self.read_at = EARLIEST
-        self.mirror_time = LATEST
+        self.is_current = False
         self.replaced_from = 0
         self._is_stored = is_stored
         self._lost: list[range] = []  # the offsets of objects that the storage lacks
-        self._missing: list[tuple[range, int]] = []  # offsets that no backup has, and when that was found
-        self._discarded: list[tuple[str, int, int]] = []  # what later backups have replaced, as in `gaps`
+        self._missing: list[MissingOffsets] = []  # offsets that were removed before a backup read them
+        self._given_up: set[tuple[int, int]] = set()
+        self._replaced: dict[tuple[Cause, int], ReplacedMessages] = {}
+        self._marks: set[TimeMark] = set()  # besides those of the objects
+        self._assumed_end: TimeMark | None = None  # the end and the time of a backup without an inventory
+        self._is_mirror = False
+
+    def has_reached(self, time: int) -> bool:
+        """Return whether it is proven that later backups have no further message up to a time."""
+        objects = self.stored.objects
+        return bool(objects and objects[-1].newest_time > time) or any(
+            mark.time >= time for mark in self._marks
+        )
+
+    def needs(self, new: backup_pb2.StoredPartition, until: int) -> bool:
+        """Return whether an entry in a backup after the period may add messages up to its end."""
+        if self.has_reached(until):
+            return False
+        # An entry that replaces messages is not used on the mere chance that an older release missed some.
+        is_assumed_complete = self._assumed_end is not None and self._assumed_end.time >= until
+        return not (is_assumed_complete and self._is_rewritten_in(new))
+
+    def is_unchanged_in(self, new: backup_pb2.StoredPartition) -> bool:
+        return new.next_offset == self.end and not self._is_rewritten_in(new)
+
+    def _is_rewritten_in(self, new: backup_pb2.StoredPartition) -> bool:
+        stored = self.stored
+        return (new.truncations, new.missed_deletions) != (stored.truncations, stored.missed_deletions)
 
     def add(
         self,
         manifest: BackupManifest,
         new: backup_pb2.StoredPartition,
         erased: backup_pb2.Erasures,
+        recorded: Inventory | None,
         *,
         only_erasures: bool,
     ) -> None:
-        """Add the partition's entry in the next backup."""
+        """Add the partition's entry in the next backup, and the inventory that this has `recorded`."""
         stored = self.stored
         replaces = self.erasures.add(erased, new.erasures if new.next_offset >= 0 else None)
         if replaces:
@@ -134,7 +155,7 @@ class _PartitionHistory:
             return
         if new.missed_deletions != stored.missed_deletions and stored.objects:
             after = stored.objects[0].first_time - 1
-            self._discarded.append((_MISSED_DELETIONS, after, manifest.summary.created))
+            self._record_replaced(ReplacedMessages(Cause.MISSED_DELETIONS, after, manifest.summary.created))
             self._end_before(0)
         elif new.truncations != stored.truncations:
             self._truncate(new, new.objects[0].first_offset if new.objects else manifest.end_of(new))
@@ -146,6 +167,10 @@ class _PartitionHistory:
         stored.missed_deletions = new.missed_deletions
         stored.compacted |= new.compacted
         self._append(manifest, new)
+        self._add_evidence(manifest, new, recorded)
+
+    def _record_replaced(self, replaced: ReplacedMessages) -> None:
+        self._replaced[replaced.cause, replaced.after] = replaced
 
     def _truncate(self, new: backup_pb2.StoredPartition, first_read: int) -> None:
         """Make room for the objects of the backup after a truncation, and record which ones they replace."""
@@ -153,14 +178,16 @@ class _PartitionHistory:
         reused = {each.name for each in new.objects}
         overlapping = (each for each in self.stored.objects if each.last_offset >= first)
         if replaced := [each for each in overlapping if each.name not in reused]:
-            self._discarded.append((_TRUNCATED, replaced[0].first_time - 1, replaced[-1].newest_time + 1))
+            after, before = replaced[0].first_time - 1, replaced[-1].newest_time + 1
+            self._record_replaced(ReplacedMessages(Cause.TRUNCATED, after, before))
         self._end_before(first)
 
     def _append(self, manifest: BackupManifest, new: backup_pb2.StoredPartition) -> None:
         stored = self.stored
         for first, next_offset in [(0, new.first_offset), *((gap.first, gap.next) for gap in new.overtaken)]:
             if missing := range(max(first, self.end), next_offset):
-                self._missing.append((missing, manifest.summary.created))
+                cause = Cause.BETWEEN_BACKUPS if missing.start else Cause.NOT_KEPT
+                self._missing.append(MissingOffsets(cause, missing))
         if not stored.objects:
             stored.first_offset = new.first_offset
         last = stored.objects[-1].last_offset if stored.objects else -1
@@ -171,10 +198,28 @@ class _PartitionHistory:
         self.end = max(self.end, manifest.end_of(new))
         if new.next_offset >= 0:
             stored.next_offset = max(self.end, new.next_offset)
-        if manifest.is_whole(new):
-            self.read_at = manifest.summary.created
-            newest = stored.objects[-1].newest_time if stored.objects else EARLIEST
-            self.mirror_time = max(new.mirror_time, newest) if new.mirror_time else LATEST
+        self.is_current = manifest.is_whole(new)
+
+    def _add_evidence(
+        self, manifest: BackupManifest, new: backup_pb2.StoredPartition, recorded: Inventory | None
+    ) -> None:
+        """Add what a backup knows about lost offsets, and about the times up to which it is complete."""
+        if recorded is not None:
+            self._marks.update(mark for mark in recorded.marks if mark.offset <= self.end)
+            lost = (offsets for cause, offsets in recorded.missing if cause is Cause.LOST)
+            self._given_up.update((offsets.start, offsets.stop) for offsets in lost)
+            for replaced in recorded.replaced:
+                self._record_replaced(replaced)
+        if not self.is_current:
+            return
+        self._is_mirror = bool(new.mirror_time)
+        self._assumed_end = None
+        if self._is_mirror:
+            newest = self.stored.objects[-1].newest_time if self.stored.objects else EARLIEST
+            if max(new.mirror_time, newest) > 1:
+                self._marks.add(TimeMark(self.end, max(new.mirror_time, newest)))
+        elif recorded is None:
+            self._assumed_end = TimeMark(self.end, manifest.summary.created)
 
     def _end_before(self, offset: int) -> None:
         """Leave out the messages from an offset on."""
@@ -190,22 +235,33 @@ class _PartitionHistory:
                 del objects[-1]
         self.end = min(self.end, offset)
         self._lost = [range(lost.start, min(lost.stop, offset)) for lost in self._lost if lost.start < offset]
-        self._missing = [(missing, time) for missing, time in self._missing if missing.start < offset]
+        self._missing = [missing for missing in self._missing if missing.offsets.start < offset]
+        self._marks = {mark for mark in self._marks if mark.offset <= offset}
 
-    def gaps(self) -> Iterator[tuple[str, int, int]]:
-        """Yield each reason why messages are missing, with the times between which they were stored."""
-        objects = self.stored.objects
-        for missing, found_at in self._missing:
-            after, before = EARLIEST, found_at
-            if index := bisect_left(objects, missing.start, key=_first_offset):
-                previous = objects[index - 1]
-                after = previous.newest_time if previous.last_offset < missing.start else previous.first_time
-            if (index := bisect_left(objects, missing.stop, key=_last_offset)) < len(objects):
-                following = objects[index]
-                begins_after = following.first_offset >= missing.stop
-                before = min(before, following.first_time if begins_after else following.newest_time)
-            yield _NOT_KEPT if after == EARLIEST else _BETWEEN_BACKUPS, after, before
-        yield from self._discarded
+    def inventory(self) -> Inventory:
+        stored = self.stored
+        beyond_end = Cause.MIRROR_LAGS if self._is_mirror else Cause.NOT_BACKED_UP
+        inventory = Inventory(
+            stored.stream,
+            stored.partition,
+            self.end,
+            beyond_end if self.is_current else Cause.NOT_READ,
+            list(self._missing),
+            list(self._marks),
+            list(self._replaced.values()),
+        )
+        if self._assumed_end is not None and self._assumed_end.offset <= self.end:
+            inventory.marks.append(self._assumed_end)
+        saved = []  # a backup may have read messages before the cluster lost them
+        for each in stored.objects:
+            end = each.last_offset + 1
+            inventory.marks += TimeMark(each.first_offset, each.first_time), TimeMark(end, each.newest_time)
+            if each.messages >= end - each.first_offset:
+                saved.append((each.first_offset, end))
+        inventory.missing += (
+            MissingOffsets(Cause.LOST, range(*lost)) for lost in without(self._given_up, saved)
+        )
+        return inventory
 
 
 class _StreamHistory:
@@ -229,14 +285,27 @@ class _StreamHistory:
         is_deleted = any(gap.deleted and gap.stream == self.name for gap in manifest.gaps)
         return stream is not None and stream.created == self.created and not is_deleted
 
-    def add(self, manifest: BackupManifest, is_stored: IsStored, *, only_erasures: bool = False) -> None:
+    def add(self, manifest: BackupManifest, is_stored: IsStored, until: int | None = None) -> None:
+        """Add a backup. With `until`, partitions that are complete up to that time take only its erasures."""
         erased = _erasures_in(manifest, self.name)
+        recorded = recorded_inventories(manifest.streams[self.name])
         for number, new in manifest.partitions.get(self.name, {}).items():
-            if number not in self.partitions and not only_erasures:
+            if number not in self.partitions and until is None:
                 self.partitions[number] = _PartitionHistory(new, is_stored)
-            if number in self.partitions:
+            if (partition := self.partitions.get(number)) is not None:
                 listed = erased.get(number, backup_pb2.Erasures())
-                self.partitions[number].add(manifest, new, listed, only_erasures=only_erasures)
+                only_erasures = until is not None and not partition.needs(new, until)
+                partition.add(manifest, new, listed, recorded.get(number), only_erasures=only_erasures)
+
+    def has_all_messages_with(self, manifest: BackupManifest, until: int) -> bool:
+        """Return whether the backups before a later one have no message up to a time that this one lacks."""
+        if not self.is_in(manifest):
+            return self.has_ended
+        entries = manifest.partitions.get(self.name, {})
+        return all(
+            partition.has_reached(until) or (number in entries and partition.is_unchanged_in(entries[number]))
+            for number, partition in self.partitions.items()
+        )
 
     def has_all_erasures_with(self, manifest: BackupManifest) -> bool:
         if not self.is_in(manifest):
@@ -275,8 +344,8 @@ class _StreamHistory:
 class BackupHistory:
     """The streams in successive backups.
 
-    Call `add` for the backups up to the first complete one after the period, and for further ones while
-    `has_lagging_mirror`. Then call `add_erasures` for the rest, always from the oldest to the newest.
+    Call `add` for the backups up to the first complete one after the period, and then `add_later` for the
+    rest, always from the oldest to the newest.
 
     Arguments:
         names: the streams that the reader asks for. They are kept even if they were deleted during the
@@ -296,6 +365,9 @@ class BackupHistory:
         self._summary = manifest.summary
         if is_base:
             self._current.clear()
+        for known in self._streams.values():
+            for partition in known.partitions.values():
+                partition.is_current = False
         for name in sorted(manifest.streams):  # a stream precedes its dead letters
             stream = self._streams.get(name)
             if stream is None or stream.created != manifest.streams[name].created:
@@ -326,20 +398,20 @@ class BackupHistory:
         parent = self._streams.get(name.removesuffix(DEAD_LETTER_SUFFIX))
         return parent is not None and parent.source is manifest
 
-    def has_lagging_mirror(self) -> bool:
-        """Return whether a mirror had not reached the end of the period, so that later backups have more."""
-        partitions = (each for stream in self._requested() for each in stream.partitions.values())
-        return self._period.has_end and any(each.mirror_time < self._period.until for each in partitions)
+    def may_skip_to(self, manifest: BackupManifest) -> bool:
+        """Return whether the backups before a later one add neither messages of the period nor erasures."""
+        return all(
+            stream.has_all_erasures_with(manifest)
+            and stream.has_all_messages_with(manifest, self._period.until)
+            for stream in self._requested()
+        )
 
-    def has_all_erasures_with(self, manifest: BackupManifest) -> bool:
-        """Return whether a later backup lists all further erasures, so that none before it is needed."""
-        return all(stream.has_all_erasures_with(manifest) for stream in self._requested())
-
-    def add_erasures(self, manifest: BackupManifest) -> None:
+    def add_later(self, manifest: BackupManifest) -> None:
+        """Add the erasures of a later backup, and messages of the period that earlier ones could not read."""
         for stream in self._requested():
             stream.has_ended = not stream.is_in(manifest)
             if not stream.has_ended:
-                stream.add(manifest, self._is_stored, only_erasures=True)
+                stream.add(manifest, self._is_stored, self._period.until)
 
     def _requested(self) -> Iterator[_StreamHistory]:
         for name, stream in self._streams.items():
@@ -355,23 +427,17 @@ class BackupHistory:
         merged.header = backup_pb2.Header(streams=list(merged.streams))
         return merged
 
-    def uncovered(self) -> Iterator[UncoveredPeriod]:
-        """Yield the parts of the period in which the requested streams may lack messages."""
-        period = self._period
-        newest = self._summary.created
+    def inventories(self) -> Iterator[Inventory]:
+        """Yield the inventory of each partition of the requested streams."""
         for stream in self._requested():
-            for number, partition in stream.partitions.items():
-                gaps = list(partition.gaps())
+            definition = api_pb2.CreateStreamRequest.FromString(stream.source.streams[stream.name].definition)
+            for number in sorted({*stream.partitions, *range(definition.partitions)}):
+                partition = stream.partitions.get(number)
+                unread = Inventory(stream.name, number, beyond_end=Cause.NOT_READ)
+                inventory = unread if partition is None else partition.inventory()
                 if stream.has_predecessor:
-                    gaps.append((_RECREATED, EARLIEST, stream.created))
-                if partition.read_at < newest:
-                    gaps.append((_NOT_READ, partition.read_at, newest))
-                if period.has_end:
-                    gaps.append((BACKUP_ENDS, newest, period.until))
-                    if partition.mirror_time < partition.read_at:
-                        gaps.append((_MIRROR_LAGS, partition.mirror_time, partition.read_at))
-                for reason, after, before in gaps:
-                    yield from period.uncovered(stream.name, number, reason, after=after, before=before)
+                    inventory.replaced.append(ReplacedMessages(Cause.RECREATED, before=stream.created))
+                yield inventory
 
     def warnings(self) -> Iterator[str]:
         """Yield what a reader should know besides the uncovered periods."""

@@ -240,6 +240,7 @@ class IncrementalBackup(StreamExporter):
     async def _take(self, block: backup_pb2.Block) -> None:
         if block.HasField("messages"):
             assert self._cutter is not None
+            del block.messages.removed[:]  # the manifest has them
             await self._cutter.add(block)
             return
         self.manifest.add(block)

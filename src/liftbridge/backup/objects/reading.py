@@ -3,8 +3,10 @@
 | start time | end time | backups |
 |---|---|---|
 | no | no | the newest complete one |
-| no | yes | from the last complete one before the end to the first after it |
-| yes | any | also all others back to the last complete one before the start, and the erasures of later ones |
+| no | yes | from the last complete one before the end to the first after it, and later ones as needed |
+| yes | any | also all others back to the last complete one before the start |
+
+Later backups supply erasures, and messages of the period that were committed or mirrored late.
 
 `history.py` merges their manifests. An address with a number names the only backup to read.
 
@@ -46,7 +48,7 @@ from liftbridge.backup.reporting import BackupError, BackupFailureKind
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of
 from liftbridge.core.metadata.erasures import ERASED_KEY
 from liftbridge.proto import api_pb2, backup_pb2
-from liftbridge.protocol.coverage import Period, UncoveredPeriod, describe_uncovered
+from liftbridge.protocol.coverage import Inventory, Period, UncoveredPeriod, find_uncovered
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.util.formatting import time_as_text
 
@@ -62,7 +64,7 @@ class _ChosenBackups(NamedTuple):
     Attributes:
         older: those that add older messages. One that cannot be read is left out.
         required: those that describe the end of the period.
-        later: those that may list erasures of its messages, or have messages that a mirror has copied late.
+        later: those that may list erasures of its messages, or have some that arrived late.
     """
 
     older: Sequence[int]
@@ -106,8 +108,8 @@ class ObjectBackupReader:
 
     def manifest(
         self, streams: Collection[str], period: Period, *, leased: bool = False
-    ) -> tuple[BackupManifest, list[UncoveredPeriod]]:
-        """Return a manifest with the messages of a period, and what it lacks of `streams` (all if empty).
+    ) -> tuple[BackupManifest, list[Inventory]]:
+        """Return a manifest with the messages of a period, and the inventories of `streams` (all if empty).
 
         Its objects may also have other messages. With `leased`, `backup --keep` does not delete the chosen
         backups until `close` is called.
@@ -127,11 +129,7 @@ class ObjectBackupReader:
         history = BackupHistory(period, streams, lambda each: not chosen.older or each.name in self._listed)
         for manifest in filter(None, prefetched(load, numbers_in_period, PREFETCHED_OBJECTS)):
             history.add(manifest)
-        later = list(chosen.later)
-        while later and history.has_lagging_mirror():
-            if (following := load(later.pop(0))) is not None:
-                history.add(following)
-        self._add_erasures(history, later)
+        self._add_later(history, chosen.later)
         for text in history.warnings():
             self._tell(text)
         merged = history.merged()
@@ -140,7 +138,7 @@ class ObjectBackupReader:
             raise BackupError(text, BackupFailureKind.NOT_FOUND)
         if not period.has_end:
             self._tell(f"the backups end at {time_as_text(merged.summary.created)}")
-        return merged, list(history.uncovered())
+        return merged, list(history.inventories())
 
     def _choose(self, period: Period) -> _ChosenBackups:
         seen: list[int] = []
@@ -163,27 +161,27 @@ class ObjectBackupReader:
             )
         others = sorted({*seen} - {*required})
         split = bisect_left(others, required[-1])
-        return _ChosenBackups(others[:split], required, others[split:] if period.has_start else [])
+        return _ChosenBackups(others[:split], required, others[split:])
 
     def has_older_backups(self, manifest: BackupManifest) -> bool:
         """Return whether a read with a start time could use backups that are older than `manifest`."""
         return self._address.number is None and min(numbers(self.store), default=0) < manifest.summary.number
 
-    def _add_erasures(
+    def _add_later(
         self, history: BackupHistory, later: Sequence[int], newest: BackupManifest | None = None
     ) -> None:
-        """Add the erasures of later backups. The newest one usually lists them all; otherwise bisect."""
+        """Add later backups. The newest one usually has all that the period needs; otherwise bisect."""
         while newest is None and later:
             if (newest := self._if_readable(BackupManifest.load, later[-1])) is None:
                 later = later[:-1]
         if newest is None:
             return
-        if len(later) == 1 or history.has_all_erasures_with(newest):
-            history.add_erasures(newest)
+        if len(later) == 1 or history.may_skip_to(newest):
+            history.add_later(newest)
             return
         middle = len(later) // 2
-        self._add_erasures(history, later[:middle])
-        self._add_erasures(history, later[middle:], newest)
+        self._add_later(history, later[:middle])
+        self._add_later(history, later[middle:], newest)
 
     def _take_lease(self, oldest: int) -> None:
         self._lease = StorageLease(self.store, "restore", oldest)
@@ -203,15 +201,16 @@ class ObjectBackupReader:
             text = f"{self.store} has no backup {number}; {_LIST.format(self.store)}"
             raise BackupError(text, BackupFailureKind.NOT_FOUND) from None
 
-    def blocks(self, streams: Collection[str], period: Period) -> Iterator[backup_pb2.Block]:
+    def blocks(
+        self, streams: Collection[str], period: Period, report: Callable[[list[UncoveredPeriod]], None]
+    ) -> Iterator[backup_pb2.Block]:
         """Yield the blocks of an equivalent backup file, with the messages of `streams` (all if empty).
 
         The first and last object of a partition may contain messages outside the period, which the caller has
-        to filter out.
+        to filter out. Before the first block, `report` gets the parts of the period that may lack messages.
         """
-        manifest, uncovered = self.manifest(streams, period, leased=True)
-        for text in describe_uncovered(uncovered):
-            self._tell(text)
+        manifest, inventories = self.manifest(streams, period, leased=True)
+        report([each for inventory in inventories for each in find_uncovered(inventory, period)])
         objects_by_partition = [
             # Restored queues may refer to dead letters of any time.
             (each, objects_in(each.objects, Period() if each.stream.endswith(DEAD_LETTER_SUFFIX) else period))

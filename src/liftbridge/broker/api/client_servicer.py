@@ -260,7 +260,7 @@ class ApiServicer(PublishServicer):
             ("liftbridge-unsynced-bytes", str(partition.replica_log.unsynced_bytes)),
         )
         if input_message.withRemovedUntil:
-            response.removedUntil = await removed_until(partition.replica_log)
+            response.removedUntil = await removed_until(partition)
         return response
 
     # -- subscribing -----------------------------------------------------------------------------------

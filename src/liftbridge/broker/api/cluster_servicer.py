@@ -13,6 +13,7 @@ from liftbridge.broker.api.cluster_status import describe_cluster
 from liftbridge.broker.api.erasing import EraseHandler
 from liftbridge.broker.api.explaining import ExplainHandler
 from liftbridge.broker.api.group_admin import GroupAdmin
+from liftbridge.broker.api.inventories import InventoryCollector
 from liftbridge.broker.api.restoring import RestoreHandler
 from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.api.stream_admin import StreamAdmin, warn_about_overlap
@@ -64,6 +65,9 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self._mirrors = services[MirrorService]
         self._stream_admin = streams
         self._streams = services[PartitionService].streams
+        self._inventories = InventoryCollector(
+            self._controller, self._streams, services[ClusterService].cluster.requests
+        )
 
     def _overlap_warnings(self, name: str) -> list[str]:
         stream = self._controller.state.streams.get(name)
@@ -78,6 +82,11 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self, input_message: cluster_pb2.DescribeStreamsRequest, request: RpcRequest
     ) -> cluster_pb2.DescribeStreamsResponse:
         return await self._health.describe(input_message)
+
+    async def FetchInventory(
+        self, input_message: cluster_pb2.FetchInventoryRequest, request: RpcRequest
+    ) -> cluster_pb2.FetchInventoryResponse:
+        return await self._inventories.fetch(input_message)
 
     async def DrainBroker(
         self, input_message: cluster_pb2.DrainBrokerRequest, request: RpcRequest

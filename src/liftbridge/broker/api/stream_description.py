@@ -10,10 +10,12 @@ import time
 import trio
 
 from liftbridge.broker.partitions.reading.decoding import messages_in
+from liftbridge.broker.partitions.reading.inventory import inventory_of_leader
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.log import LogError
 from liftbridge.proto import api_pb2, cluster_pb2
+from liftbridge.protocol.coverage import Cause, Period, find_uncovered
 
 UNKNOWN = -1
 
@@ -101,16 +103,19 @@ async def _times(replica_log: ReplicaLog, first: int, next_offset: int, *, reads
     return UNKNOWN if oldest is None else oldest.timestamp, newest
 
 
-async def removed_until(replica_log: ReplicaLog) -> int:
-    """Return the time up to which messages may have been removed from the beginning of a log, or 0."""
-    first, next_offset = replica_log.bounds or (0, 0)
-    if not next_offset or not replica_log.is_open:
+async def removed_until(partition: PartitionReplica) -> int:
+    """Return the time up to which messages may have been removed from the beginning of a log, or 0.
+
+    Clients of release 0.8.0 ask for this, and later ones for the whole inventory.
+    """
+    if not partition.replica_log.is_open:
         return 0
-    newest = replica_log.log.last_timestamp
-    oldest = await _oldest_message(replica_log, first, next_offset) if first < next_offset else None
-    if oldest is None:
-        return newest if newest > 0 else time.time_ns()
-    return oldest.timestamp if oldest.offset else 0
+    try:
+        inventory = await inventory_of_leader(partition)
+    except (OSError, LogError):
+        return time.time_ns()  # the read error is reported separately, as a problem of the partition
+    uncovered = find_uncovered(inventory, Period(since=0))
+    return next((each.until for each in uncovered if each.cause == Cause.REMOVED.label), 0)
 
 
 async def _oldest_message(replica_log: ReplicaLog, first: int, next_offset: int) -> api_pb2.Message | None:

@@ -25,8 +25,10 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.features import DELETIONS_LEVEL
 from liftbridge.core.metadata.mirror_operations import RecordMirrorCheckOperation
 from liftbridge.core.metadata.model import MirrorDivergenceResult, MirrorRecord
+from liftbridge.core.metadata.stream_operations import GiveUpOffsetsOperation
 from liftbridge.log import Log
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.metadata_errors import MetadataError
 
 UNCOMMITTED_BYTES = 8 << 20
 
@@ -118,6 +120,22 @@ class MirrorWriter:
                 self._missed(offset - first)
                 text = "mirror %s lacks offsets %d to %d: the source removed them before they were copied"
                 _logger.warning(text, self.partition, first, offset - 1)
+                await self._record_missed(first, offset)
+
+    async def _record_missed(self, first: int, next_offset: int) -> None:
+        """Record missed offsets as given up, so that reads of their period report them."""
+        stream = self._data.stream
+        metadata = self._data.metadata
+        operation = GiveUpOffsetsOperation(
+            stream.name, stream.stream_id, metadata.id, first, next_offset, metadata.leader_epoch
+        )
+        try:
+            if self._controller.state.permits(operation):
+                await self._controller.propose(operation)
+        except MetadataError as error:
+            _logger.warning(
+                "mirror %s: readers are not told of these offsets: %s", self.partition, error.text
+            )
 
     async def _begin_at(self, offset: int) -> None:
         """If the log has never had a message, make it start at `offset`, the source's first offset."""

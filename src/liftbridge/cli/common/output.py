@@ -97,7 +97,7 @@ class CommandOutput:
             def emit(self, record: logging.LogRecord) -> None:
                 if sys.stderr.isatty():
                     sys.stderr.write("\r\x1b[K")  # remove the progress bar
-                write_note(record.getMessage())
+                write_note(record.getMessage(), getattr(record, "uncovered", ()))
 
         logger = logging.getLogger("liftbridge.client")
         handler = NoteHandler(logging.WARNING)
@@ -107,11 +107,13 @@ class CommandOutput:
         finally:
             logger.removeHandler(handler)
 
-    def note(self, text: str) -> None:
-        """Print a notice on standard error, as a JSON object with --json."""
+    def note(self, text: str, uncovered: Sequence[Mapping[str, object]] = ()) -> None:
+        """Print a notice on standard error. With --json, it is an object, with `uncovered` if given."""
         if self.as_json:
             _wait_writable(2)
-            sys.stderr.write(as_json({"note": text}).decode())
+            sys.stderr.write(
+                as_json({"note": text, **({"uncovered": uncovered} if uncovered else {})}).decode()
+            )
             sys.stderr.flush()
         else:
             note(text)

@@ -7,6 +7,7 @@ without members exists for as long as it has stored positions.
 from __future__ import annotations
 
 import argparse
+from dataclasses import asdict
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -245,18 +246,22 @@ async def _delete(options: argparse.Namespace, client: lc.Client, output: Comman
 
 
 async def _reset(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
-    changed = await client.cluster.reset_group(
-        options.group,
-        options.to,
-        stream=options.stream,
-        partitions=options.partition,
-        dry_run=options.dry_run,
-    )
+    with output.warnings_as_notes():
+        changed = await client.cluster.reset_group(
+            options.group,
+            options.to,
+            stream=options.stream,
+            partitions=options.partition,
+            dry_run=options.dry_run,
+        )
     listed = [
         {"stream": each.stream, "partition": each.partition, "before": each.before, "after": each.after}
         for each in changed
     ]
-    output.document({"group": options.group, "dry_run": options.dry_run, "partitions": listed})
+    uncovered = [asdict(period) for each in changed for period in each.uncovered]
+    output.document(
+        {"group": options.group, "dry_run": options.dry_run, "partitions": listed, "uncovered": uncovered}
+    )
     if output.terminal:
         done = "would continue" if options.dry_run else "continues"
         output.line(f"Group {plain(options.group)} {done} after these positions:\n")

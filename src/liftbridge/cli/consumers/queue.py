@@ -321,9 +321,10 @@ def _seek_command(options: argparse.Namespace) -> int:
 
 
 async def _seek(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
-    positions = await client.cluster.seek_queue(
-        options.stream, options.group, options.to, partitions=options.partition, dry_run=options.dry_run
-    )
+    with output.warnings_as_notes():
+        positions = await client.cluster.seek_queue(
+            options.stream, options.group, options.to, partitions=options.partition, dry_run=options.dry_run
+        )
     for each in positions:
         output.document(_names(options) | asdict(each) | {"dry_run": options.dry_run})
     output.table(("PARTITION", "NEXT OFFSET", "DROPPED", "WAITING"), [astuple(each) for each in positions])

@@ -20,6 +20,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -103,9 +104,10 @@ def _command(options: argparse.Namespace) -> int:
         return run_local(options, lambda: print_stored(options))
     # If the command would stop by itself, Ctrl-C counts as an interruption rather than as success.
     endless = options.stop is None and options.count is None and not options.reverse
-    if options.group is not None:
-        return run(options, subscribe_as_member, endless=endless, streaming=True)
-    return run(options, _subscribe, endless=endless, retry_forever=options.follow, streaming=True)
+    with CommandOutput(as_json=options.json).warnings_as_notes():
+        if options.group is not None:
+            return run(options, subscribe_as_member, endless=endless, streaming=True)
+        return run(options, _subscribe, endless=endless, retry_forever=options.follow, streaming=True)
 
 
 async def _note_uncommitted(
@@ -339,8 +341,6 @@ class _PartitionReader:
         from liftbridge.client.values import nanoseconds_of
 
         floor = nanoseconds_of(stop) if reverse and is_time(stop) else None  # type: ignore[arg-type]
-        if floor is not None:
-            await self._client._warn_of_uncovered(self._info.name, number, stop, start)
         subscription = self._client.subscribe(
             self._options.stream,
             number,
@@ -354,6 +354,8 @@ class _PartitionReader:
             headers=self._filters.headers,
             on_caught_up=partial(self._mark_caught_up, number) if number in self.behind else None,
         )
+        if floor is not None:
+            subscription._period = replace(subscription._period, since=floor)
         async with aclosing(progress_steps(subscription, self.subscriptions)) as steps:
             async for step in steps:
                 batch = step.messages

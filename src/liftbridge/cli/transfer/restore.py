@@ -8,8 +8,10 @@ warnings. Any other reason for which the restore would fail also fails the dry r
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from liftbridge.admin.backup_files import open_backup_file
@@ -22,11 +24,20 @@ from liftbridge.cli.common.output import CommandOutput, TerminalReporter
 from liftbridge.cli.common.parsing import CommandParser, argument
 from liftbridge.cli.common.session import add_connection, completes, connect, fail, run, run_local
 from liftbridge.cli.streams.settings import add_settings
-from liftbridge.protocol.coverage import EARLIEST, LATEST, Period, describe_uncovered
+from liftbridge.protocol.coverage import (
+    EARLIEST,
+    LATEST,
+    Period,
+    UncoveredPeriod,
+    describe_uncovered,
+    find_uncovered,
+)
 from liftbridge.util.formatting import time_as_text
 
 if TYPE_CHECKING:
     from liftbridge.backup.plan import NextBlock, RestoreOptions, RestorePlanner
+
+_Report = Callable[[list[UncoveredPeriod]], None]
 
 
 def parser() -> argparse.ArgumentParser:
@@ -144,35 +155,48 @@ def _list(options: argparse.Namespace, output: CommandOutput) -> None:
 
 
 @contextmanager
-def _blocks(options: argparse.Namespace) -> Iterator[NextBlock]:
-    """Open the backup, and yield an async function that returns its next block."""
-    with _stored_blocks(options) if is_url(options.file) else _file_blocks(options) as blocks:
+def _blocks(options: argparse.Namespace, uncovered: list[UncoveredPeriod]) -> Iterator[NextBlock]:
+    """Open the backup, and yield an async function that returns its next block.
+
+    The parts of the period that the backup lacks are printed, and added to `uncovered`.
+    """
+
+    def report(periods: list[UncoveredPeriod]) -> None:
+        uncovered.extend(periods)
+        for text, described in describe_uncovered(periods):
+            CommandOutput(as_json=options.json).note(text, list(map(asdict, described)))
+
+    with (_stored_blocks if is_url(options.file) else _file_blocks)(options, report) as blocks:
         # A read from a pipe can block indefinitely, so abandon its thread on Ctrl-C and let the restore clean
         # up.
         yield lambda: trio.to_thread.run_sync(next, blocks, abandon_on_cancel=True)
 
 
 @contextmanager
-def _stored_blocks(options: argparse.Namespace) -> Iterator[Iterator[backup_pb2.Block]]:
+def _stored_blocks(options: argparse.Namespace, report: _Report) -> Iterator[Iterator[backup_pb2.Block]]:
     from liftbridge.backup.objects.reading import ObjectBackupReader
 
     with closing(ObjectBackupReader(options.file, CommandOutput(as_json=options.json).note)) as reader:
-        yield reader.blocks(options.stream, Period(options.since, options.until))
+        yield reader.blocks(options.stream, Period(options.since, options.until), report)
 
 
 @contextmanager
-def _file_blocks(options: argparse.Namespace) -> Iterator[Iterator[backup_pb2.Block]]:
-    from liftbridge.backup.coverage import FileCoverage
+def _file_blocks(options: argparse.Namespace, report: _Report) -> Iterator[Iterator[backup_pb2.Block]]:
+    from liftbridge.backup.file_inventory import BackupFileInventory
 
     def checked(blocks: Iterator[backup_pb2.Block]) -> Iterator[backup_pb2.Block]:
-        coverage = FileCoverage(Period(options.since, options.until))
-        uncovered = []
+        period = Period(options.since, options.until)
+        inventory = BackupFileInventory()
         for block in blocks:
-            uncovered += coverage.uncovered_at(block)
+            inventory.add(block)
             if block.HasField("end"):
-                chosen = (each for each in uncovered if not options.stream or each.stream in options.stream)
-                for text in describe_uncovered(chosen):
-                    CommandOutput(as_json=options.json).note(text)
+                report(
+                    [
+                        each
+                        for some in inventory.of_streams(options.stream)
+                        for each in find_uncovered(some, period)
+                    ]
+                )
             yield block
 
     with open_backup_file(options.file) as blocks:
@@ -198,10 +222,14 @@ async def _dry_run(options: argparse.Namespace, output: CommandOutput) -> None:
     from liftbridge.backup.restore import RestoreDryRun
 
     dry_run = RestoreDryRun(_choices(options), TerminalReporter(output.note))
-    with _blocks(options) as next_block:
+    uncovered = list[UncoveredPeriod]()
+    with _blocks(options, uncovered) as next_block:
         block = await dry_run.plan.read(next_block)
         await _check_cluster(options, output, dry_run.plan)
         await dry_run.read_messages(block, next_block)
+    by_partition = defaultdict[tuple[str, int], list[object]](list)
+    for period in uncovered:
+        by_partition[period.stream, period.partition].append(asdict(period))
     rows = []
     for name, stream in dry_run.streams.items():
         subjects = dry_run.plan.subjects_in_backup(name)
@@ -218,6 +246,7 @@ async def _dry_run(options: argparse.Namespace, output: CommandOutput) -> None:
                     "positions": stream.plan.source.count("cursor"),
                     "subject": subjects[0],
                     **more_subjects(subjects),
+                    "uncovered": by_partition[name, number],
                 }
             )
     output.table(("STREAM", "PARTITION", "MESSAGES", "NEXT OFFSET"), rows)
@@ -241,8 +270,9 @@ async def _check_cluster(options: argparse.Namespace, output: CommandOutput, pla
 async def _restore(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     from liftbridge.backup.restore import StreamRestorer
 
-    restore = StreamRestorer(_choices(options), TerminalReporter(), client, options.timeout)
-    with _blocks(options) as next_block:
+    restore = StreamRestorer(_choices(options), TerminalReporter(output.note), client, options.timeout)
+    uncovered = list[UncoveredPeriod]()
+    with _blocks(options, uncovered) as next_block:
         await restore.run(next_block)
     state_time = restore.plan.state_time
     streams = restore.streams.values()
@@ -254,11 +284,17 @@ async def _restore(options: argparse.Namespace, client: lc.Client, output: Comma
         output.note(
             f"cursors, groups and queues continue as of {time_as_text(state_time)}, and repeat later work"
         )
+    outcome = (
+        " and read again, but a part of the period is not covered"
+        if uncovered
+        else ", read again and complete"
+    )
     output.result(
-        f"{restore.messages} messages of {len(streams)} streams are restored, read again and complete",
+        f"{restore.messages} messages of {len(streams)} streams are restored{outcome}",
         {
             "streams": [each.name for each in streams],
             "messages": restore.messages,
             "consumer_state_time": state_time,
+            "uncovered": list(map(asdict, uncovered)),
         },
     )

@@ -6,14 +6,17 @@ position is the offset of the last message that the group has handled in a parti
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
 from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
+from liftbridge.client._subscribe.coverage import period_between, report_uncovered
 from liftbridge.client.values import Timestamp, nanoseconds_of
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.coverage import UncoveredPeriod
 
 ResetTarget = Literal["earliest", "latest"] | int | datetime | Timestamp
 """The message that a group reads next: the oldest one ("earliest"), the next one to be published ("latest"),
@@ -109,6 +112,8 @@ class ResetPosition:
     partition: int
     before: int | None
     after: int
+    uncovered: tuple[UncoveredPeriod, ...] = ()
+    """For a reset to a time, the parts of the period since then that may lack messages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,8 +188,22 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
         )
         set_target(request, to)
         response = await self._call("ResetGroup", request, timeout)
+        partitions_of = defaultdict[str, list[int]](list)
+        for each in response.positions:
+            partitions_of[each.stream].append(each.partition)
+        uncovered = defaultdict[tuple[str, int], list[UncoveredPeriod]](list)
+        period = period_between(to, None)
+        for name, numbers in partitions_of.items():
+            for part in await report_uncovered(self._router, name, numbers, period, self._options.timeout):
+                uncovered[name, part.partition].append(part)
         return tuple(
-            ResetPosition(each.stream, each.partition, _optional(each, "before"), each.after)
+            ResetPosition(
+                each.stream,
+                each.partition,
+                _optional(each, "before"),
+                each.after,
+                tuple(uncovered[each.stream, each.partition]),
+            )
             for each in response.positions
         )
 

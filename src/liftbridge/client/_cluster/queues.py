@@ -13,6 +13,7 @@ from typing import Any, Literal
 from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client._cluster.groups import ResetTarget, set_target
 from liftbridge.client._queues.calls import no_queues
+from liftbridge.client._subscribe.coverage import period_between, report_uncovered
 from liftbridge.client.errors import UnsupportedError
 from liftbridge.proto import queue_pb2
 from liftbridge.protocol.names import QUEUE_SERVICE
@@ -290,6 +291,8 @@ class ClusterQueueAdminMixin(ClusterMixinBase):
         )
         set_target(request, to)
         response = await self._call_for_queues("SeekQueue", request, timeout)
+        numbers = [each.partition for each in response.positions]
+        await report_uncovered(self._router, stream, numbers, period_between(to, None), self._options.timeout)
         return tuple(dataclass_of(QueuePosition, each) for each in response.positions)
 
     async def _call_for_queues(self, method: str, request: Any, timeout: float | None) -> Any:

@@ -18,6 +18,7 @@ from liftbridge.client._streams.stream_subjects import (
     log_warnings,
     subjects_of,
 )
+from liftbridge.client._subscribe.coverage import leader_inventories
 from liftbridge.client._util.durations import setting_milliseconds
 from liftbridge.client.values import Timestamp, names_of, nanoseconds_of
 from liftbridge.proto import cluster_pb2
@@ -185,6 +186,12 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
     async def _describe(self, streams: Sequence[str], timeout: float | None) -> Any:
         request = cluster_pb2.DescribeStreamsRequest(streams=names_of(streams))
         return await self._call("DescribeStreams", request, timeout)
+
+    async def _inventories(
+        self, stream: str, partitions: Sequence[int]
+    ) -> list[cluster_pb2.PartitionInventory]:
+        """Fetch what a backup records about missing offsets."""
+        return await leader_inventories(self._router, stream, partitions, self._options.timeout)
 
     async def edit_stream(
         self,

@@ -30,6 +30,7 @@ from liftbridge.client._util.time_slice import TimeSliceTimer
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.options import Options
 from liftbridge.client.values import Message, StartPosition, names_of
+from liftbridge.protocol.coverage import UncoveredPeriod
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.group_assignments import encode_assignments
 from liftbridge.protocol.group_window import MAX_BATCH_RECORDS, WorkWindow
@@ -131,6 +132,11 @@ class Consumer:
     @missing.setter
     def missing(self, count: int) -> None:
         self._inbox.missing = count
+
+    @property
+    def uncovered(self) -> list[UncoveredPeriod]:
+        """If this member has started the group at a time, the parts of that period that may lack messages."""
+        return self._driver.reader.uncovered
 
     @property
     def deletions_removed(self) -> bool:
@@ -263,15 +269,16 @@ class Consumer:
         The coordinator has then stored the group's start position, so with `start="new"` the group receives
         every message that is published from now on.
         """
-        with anyio.move_on_after(self._settings.options.retry_timeout):
+        with anyio.move_on_after(self._settings.options.retry_timeout) as limit:
             await self._driver.begun.wait()
-            return
-        logger.warning(
-            "consumer %s: the cluster has not stored the start of group %s yet. If the group is new, it may "
-            "skip what is published until then; see `liftbridge cluster status`",
-            self.id,
-            self.group,
-        )
+        if limit.cancelled_caught:
+            logger.warning(
+                "consumer %s: the cluster has not stored the start of group %s yet. If the group is new, it "
+                "may skip what is published until then; see `liftbridge cluster status`",
+                self.id,
+                self.group,
+            )
+        await self._driver.reader.check_period()
 
     async def leave(self) -> None:
         """Store the final positions and leave the group, logging any errors. Leaving the block calls this."""

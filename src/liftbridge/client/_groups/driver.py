@@ -103,8 +103,7 @@ class MemberDriver:
             async with anyio.create_task_group() as tasks:
                 if self._settings.checkpoint_interval > 0:
                     tasks.start_soon(protected(self._checkpoints))
-                if self._settings.start is None:
-                    await self.reader.find_unread_streams()
+                await self.reader.find_unread_streams()
                 await self._poll(tasks)
                 tasks.cancel_scope.cancel()
         finally:

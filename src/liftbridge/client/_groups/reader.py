@@ -20,11 +20,13 @@ from liftbridge.client._groups.creation_times import StreamCreationTimeLookup
 from liftbridge.client._groups.ends import fetch_end
 from liftbridge.client._groups.inbox import Inbox
 from liftbridge.client._groups.settings import MemberSettings
+from liftbridge.client._subscribe.coverage import period_between, report_uncovered
 from liftbridge.client._subscribe.responses import record_at
 from liftbridge.client._subscribe.subscription import GroupMember, Subscription, SubscriptionSpec
 from liftbridge.client.errors import (
     LiftbridgeError,
     LogTruncatedError,
+    NotFoundError,
     PartitionReadonlyError,
     Reason,
     RpcError,
@@ -32,6 +34,7 @@ from liftbridge.client.errors import (
     UnavailableError,
 )
 from liftbridge.client.values import StartPosition, StopPosition
+from liftbridge.protocol.coverage import UncoveredPeriod
 from liftbridge.protocol.group_member import BATCH_BYTES, MAX_CONCURRENT_PARTITIONS, RETRY_DELAY, Member
 from liftbridge.protocol.group_partitions import OwnedPartition, cursor_before
 from liftbridge.protocol.names import FROM_OLDEST
@@ -46,12 +49,14 @@ class PartitionReader:
         failure: Why the member cannot continue. Once it is set, nothing more is delivered.
         finished: The partitions that have delivered everything up to `MemberSettings.ends`.
         delayed_until: When reading continues in the partitions whose messages the program has given back.
+        uncovered: What the streams in which the group is new lack of the period since its start time.
     """
 
     def __init__(self, settings: MemberSettings, member: Member, inbox: Inbox) -> None:
         self.finished: set[OwnedPartition] = set()
         self.delayed_until: dict[tuple[str, int], float] = {}
         self.deletions_removed = False
+        self.uncovered: list[UncoveredPeriod] = []
         self.failure: LiftbridgeError | None = None
         self._settings = settings
         self._member = member
@@ -67,6 +72,8 @@ class PartitionReader:
         # cause no warning, because other members may have read them.
         self._unread_streams: set[str] = set()
         self._unread: set[tuple[str, int]] = set()
+        self._period = period_between(settings.start, None)
+        self._unchecked_streams: list[str] = []  # those in which the group starts at a time
 
     async def store(self, owned: OwnedPartition) -> None:
         """Store the position of a partition if it has changed. Raises RpcError."""
@@ -256,17 +263,33 @@ class PartitionReader:
             for partition in info.partitions.values()
         )
 
-    # The warning about the default start position.
+    # The warnings about the start position.
 
     async def find_unread_streams(self) -> None:
-        """Record the streams for which the group has no stored cursor yet.
+        """Record the streams for which the group has no stored cursor yet, if its start needs a check.
 
         This must run before the first heartbeat, which makes the coordinator store the start position.
         """
+        if self._settings.start is not None and not self._period.has_start:
+            return
         with suppress(LiftbridgeError):  # a lasting error is reported later, when the partitions are read
             for stream in self._settings.streams:
-                if await self._settings.fetch_cursor(self._member.cursor_id, stream, 0) == -1:
+                if await self._settings.fetch_cursor(self._member.cursor_id, stream, 0) != -1:
+                    continue
+                if self._period.has_start:
+                    self._unchecked_streams.append(stream)
+                else:
                     self._unread_streams.add(stream)
+
+    async def check_period(self) -> None:
+        """Report what a new group lacks since its start time, also in the partitions of other members."""
+        router = self._settings.router
+        while self._unchecked_streams:
+            stream = self._unchecked_streams.pop(0)
+            with suppress(NotFoundError):  # a stream that does not exist yet lacks nothing
+                partitions = (await router.stream(stream)).partitions
+                timeout = self._settings.options.timeout
+                self.uncovered += await report_uncovered(router, stream, partitions, self._period, timeout)
 
     def _warn_of_skipped(self, owned: OwnedPartition, last: int) -> None:
         """Warn once per stream if the default start position skips existing messages."""

@@ -40,7 +40,7 @@ import anyio.lowlevel
 from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, RetryBudget, is_temporary
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._subscribe.coverage import period_between, warn_of_uncovered
+from liftbridge.client._subscribe.coverage import offsets_between, period_between, report_uncovered
 from liftbridge.client._subscribe.responses import ReceivedBatch, Response, decoded, encoded, record_at
 from liftbridge.client._tracing.tracing import receiving
 from liftbridge.client._util.time_slice import TimeSliceTimer
@@ -78,7 +78,7 @@ from liftbridge.client.values import (
     partition_of,
 )
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.coverage import Period
+from liftbridge.protocol.coverage import Period, UncoveredPeriod
 from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFilter
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.names import GAPS_HEADER
@@ -163,6 +163,13 @@ class SubscriptionSpec:
         )
 
     @property
+    def offsets(self) -> range:
+        """The range of offsets, without the positions that are not offsets."""
+        return (
+            offsets_between(self.stop, self.start) if self.reverse else offsets_between(self.start, self.stop)
+        )
+
+    @property
     def is_endless(self) -> bool:
         """Whether the subscription waits for new messages indefinitely."""
         return self.stop is None and not self.reverse
@@ -207,6 +214,7 @@ class Subscription:
         self._metadata_is_fresh = asked
         spec = wanted  # the name of the parameter is part of the released API
         self._spec = spec
+        self._period = spec.period  # which a reader narrows if it applies a stop time itself
         self._options = options
         self._on_gap = on_gap
         self._time_slice = TimeSliceTimer()
@@ -241,6 +249,9 @@ class Subscription:
         """The number of times that the subscription had to reconnect."""
         self.missing = 0
         """The number of messages that retention or a purge removed before they could be read."""
+        self.uncovered: list[UncoveredPeriod] = []
+        """If `start` or `stop` is a time, the parts of that period in which messages may be missing. They are
+        also logged."""
         self.deletions_removed = False
         """Whether compaction had removed deletions after the offset in `start`. A program that has kept
         values from before that offset should then discard them, and read the stream again."""
@@ -258,10 +269,15 @@ class Subscription:
             logger.warning(text, self._name, self.begin)
         spec = self._spec
         try:
-            # Only now is a paused partition resumed, and retention cannot overtake the check.
-            await warn_of_uncovered(
-                self._router, spec.stream, spec.partition, spec.period, self._options.timeout
-            )
+            if spec.member is None:  # a group checks its period once, when it starts
+                self.uncovered = await report_uncovered(
+                    self._router,
+                    spec.stream,
+                    [spec.partition],
+                    self._period,
+                    self._options.timeout,
+                    spec.offsets,
+                )
         except BaseException:
             self.close()
             raise

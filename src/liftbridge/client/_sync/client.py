@@ -31,6 +31,7 @@ from liftbridge.client._sync.queues import Handler
 from liftbridge.client._tracing.tracing import receiving
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.values import Ack, AckPolicy, Message, Outgoing, Progress
+from liftbridge.protocol.coverage import UncoveredPeriod
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -301,6 +302,11 @@ class Subscription(_SyncWrapper[subscription.Subscription]):
         return self._original.missing
 
     @property
+    def uncovered(self) -> list[UncoveredPeriod]:
+        """If reading starts or stops at a time, the parts of that period that may lack messages."""
+        return self._original.uncovered
+
+    @property
     def deletions_removed(self) -> bool:
         """Whether compaction had removed deletions after the offset at which reading began."""
         return self._original.deletions_removed
@@ -375,6 +381,11 @@ class Consumer(_SyncWrapper[groups.Consumer]):
     def missing(self) -> int:
         """The number of messages that retention or a purge removed before this member could read them."""
         return self._original.missing
+
+    @property
+    def uncovered(self) -> list[UncoveredPeriod]:
+        """If reading starts or stops at a time, the parts of that period that may lack messages."""
+        return self._original.uncovered
 
     @property
     def deletions_removed(self) -> bool:

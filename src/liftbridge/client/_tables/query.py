@@ -98,6 +98,10 @@ class TableQuery:
     def period(self) -> Period:
         return Period(self.since, self.until)
 
+    @property
+    def offsets(self) -> range:
+        return range(self.first or 0, min(self.last + 1, LATEST))
+
     def chosen(self, existing: Collection[int]) -> list[int]:
         """Return the partitions to read. Raises NotFoundError if one is not in `existing`."""
         for number in self.partitions or ():

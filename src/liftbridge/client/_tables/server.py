@@ -15,7 +15,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Generator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Generator, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TypeAlias
@@ -29,7 +29,7 @@ from liftbridge.client._connections.compression import UNCOMPRESSED
 from liftbridge.client._connections.connection import GrpcClientCall
 from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._subscribe.coverage import find_uncovered
+from liftbridge.client._subscribe.coverage import fetch_inventories
 from liftbridge.client._subscribe.subscription import (
     END_REASONS,
     REPORT_GAPS,
@@ -59,7 +59,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, StreamInfo
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.coverage import EARLIEST, UncoveredPeriod
+from liftbridge.protocol.coverage import EARLIEST, Cause, UncoveredPeriod, find_uncovered
 from liftbridge.protocol.grpc_messages import message_frame
 
 MAX_CONCURRENT_PARTITIONS = 32
@@ -86,6 +86,7 @@ async def table_of_servers(router: RpcRouter, options: Options, query: TableQuer
             router, options, query, resume, info.creation_timestamp, len(info.partitions)
         )
         await _for_each(numbers, source.fix_range, MAX_CONCURRENT_PARTITIONS)
+        await source.check_coverage(numbers)
     return await anyio.to_thread.run_sync(
         Table, query, source, anyio.from_thread.check_cancelled, abandon_on_cancel=True
     )
@@ -119,6 +120,7 @@ class _ServerTableSource:
         router: The client's router. Scans use only its addresses and credentials.
         created: The stream's creation time, for detecting that it was recreated.
         ranges: The offsets of each partition that has rows.
+        uncommitted: The first offset that is left out because it is not committed, for partitions with one.
     """
 
     router: RpcRouter
@@ -128,6 +130,7 @@ class _ServerTableSource:
     created: int
     partition_count: int
     ranges: dict[int, range] = field(default_factory=dict)
+    uncommitted: dict[int, int] = field(default_factory=dict)
     uncovered: list[UncoveredPeriod] = field(default_factory=list)
 
     async def fix_range(self, number: int) -> None:
@@ -144,11 +147,18 @@ class _ServerTableSource:
             span = PartitionScanCursor(0, last, query.since, query.until, self.options.max_message_bytes)
             await _PartitionReader(self, self.router, number, span, None).run()
             first = span.first_taken
-            self.uncovered += await find_uncovered(
-                self.router, query.stream, number, query.period, self.options.timeout
-            )
         if 0 <= first <= last:
             self.ranges[number] = range(first, last + 1)
+
+    async def check_coverage(self, numbers: Collection[int]) -> None:
+        """Find the parts of the period that the partitions lack, once their ranges are fixed."""
+        query = self.query
+        timeout = self.options.timeout
+        for inventory in await fetch_inventories(self.router, query.stream, numbers, query.period, timeout):
+            if inventory.partition in self.uncommitted:
+                inventory.end = self.uncommitted[inventory.partition]
+                inventory.beyond_end = Cause.UNCOMMITTED
+            self.uncovered += find_uncovered(inventory, query.period, query.offsets)
 
     async def _committed(self, number: int) -> int:
         """Return a partition's last committed offset, after briefly waiting for pending commits."""
@@ -164,6 +174,7 @@ class _ServerTableSource:
                     "not committed; `liftbridge cluster status` shows whether replicas are missing",
                     *(stream, info.high_watermark + 1, stored, number),
                 )
+                self.uncommitted[number] = info.high_watermark + 1
                 break
             info = await leader_info(self.router, stream, number, timeout)
         return min(info.high_watermark, stored)

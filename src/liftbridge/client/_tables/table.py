@@ -24,6 +24,7 @@ from contextlib import closing
 from functools import lru_cache
 from typing import NamedTuple, Protocol, TypeAlias
 
+from liftbridge.client._subscribe.coverage import log_uncovered
 from liftbridge.client._tables.columns import TableColumnSpec, columns_of, has_unknown_types
 from liftbridge.client._tables.compiled import ArrowBatchBuilder, FilterRules, close_streams, stream_capsule
 from liftbridge.client._tables.inference import JsonTypeInferrer
@@ -31,7 +32,7 @@ from liftbridge.client._tables.misfits import ColumnTypeMismatch, misfits_of, py
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.values import Gap
-from liftbridge.protocol.coverage import UncoveredPeriod, describe_uncovered
+from liftbridge.protocol.coverage import UncoveredPeriod
 
 SAMPLE_ROWS = 1000
 BATCH_BYTES = 8 << 20
@@ -276,8 +277,7 @@ class Table:
             known = set(self.uncovered)
             new = [period for period in periods if period not in known]
             self.uncovered += new
-        for text in describe_uncovered(new):
-            logger.warning("%s", text)
+        log_uncovered(new)
 
     def _misfits_in(self, rows: ArrowBatchBuilder) -> list[ColumnTypeMismatch]:
         return misfits_of(rows, self._columns, inferred=self._shape is not None)

@@ -22,6 +22,7 @@ function Saved({ count, end, name }) {
     ${end.limited && html`<p class="missing">More messages match than this file contains. <code>liftbridge subscribe --json</code> and${" "}
       <code>liftbridge table</code> write any number.</p>`}
     ${end.problems.map(({ partition, text }) => html`<p class="wrong" key=${partition}>Partition ${partition} is missing or incomplete: ${text}</p>`)}
+    ${end.uncovered.map(({ text }) => html`<p class="missing" key=${text}>${sentence(text)}</p>`)}
     ${end.notes.map((text) => html`<p class="missing" key=${text}>${text}</p>`)}`;
 }
 

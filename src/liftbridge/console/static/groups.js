@@ -1,6 +1,6 @@
 // The consumer group pages: members, positions and the history of the lag.
 import { path, useData } from "./api.js";
-import { Change, Field, Input, Select } from "./change.js";
+import { Change, Field, Input, Select, sentence } from "./change.js";
 import { Chart } from "./chart.js";
 import { DASH, ago, duration, plural, short, whole } from "./format.js";
 import { html, useState } from "./lib.js";
@@ -77,7 +77,8 @@ const PLACES = [
 function Positions({ plan }) {
   return html`<div class="plan"><p>${plan.count ? `${plural(plan.count, "position")} would change:` : "Nothing would change."}</p>
     <ul>${plan.positions.map((each) => html`<li key=${`${each.stream}/${each.partition}`}><strong>${each.stream}/${each.partition}</strong>
-      ${each.before == null ? " begins" : ` ${whole(each.before + 1)} →`} ${whole(each.after + 1)}</li>`)}</ul></div>`;
+      ${each.before == null ? " begins" : ` ${whole(each.before + 1)} →`} ${whole(each.after + 1)}</li>`)}</ul>
+    ${plan.uncovered.map(({ text }) => html`<p class="missing" key=${text}>${sentence(text)}</p>`)}</div>`;
 }
 
 // The dialog that resets a group's positions, with a preview of the old and new ones.

@@ -1,5 +1,6 @@
 // The message list of a stream, with a start position, a direction, filters and a live mode.
 import { get, path } from "./api.js";
+import { sentence } from "./change.js";
 import { Export } from "./export.js";
 import { plural, whole } from "./format.js";
 import { html, useEffect, useRef, useState } from "./lib.js";
@@ -35,6 +36,7 @@ function usePages(criteria) {
       setState((old) => ({
         rows: behind ? [...old.rows, ...page.messages] : page.messages,
         scanned: (behind ? old.scanned : 0) + page.scanned,
+        uncovered: behind ? old.uncovered : page.uncovered,
         page,
         error: null,
         busy: false,
@@ -211,6 +213,7 @@ export function Messages({ at, stream, session }) {
     ${tail.error && html`<p class="missing">${tail.error.message}</p>`}
     ${tail.leftOut > 0 && html`<p class="missing">${whole(tail.leftOut)} messages came too fast and are not shown here.</p>`}
     ${pages.page?.problems.map(({ partition, text }) => html`<p class="missing" key=${partition}>Partition ${partition}: ${text}</p>`)}
+    ${!pages.error && pages.uncovered?.map(({ text }) => html`<p class="missing" key=${text}>${sentence(text)}</p>`)}
     ${pages.error
       ? html`<${Problem} error=${pages.error} again=${pages.again} />`
       : rows.length > 0

@@ -1,0 +1,98 @@
+"""Collects the inventories of a stream's partitions from their leaders, for `FetchInventory`.
+
+Invariants:
+- Only a leader that has confirmed its leadership answers, because it vouches for the end of the log.
+- A paused partition stays paused.
+
+Tests: tests/cli/transfer/test_complete_reads.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import nullcontext, suppress
+
+import trio
+
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.reading.availability import confirm_leader
+from liftbridge.broker.partitions.reading.inventory import inventory_of_leader
+from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
+from liftbridge.core.metadata.features import replicates_paused
+from liftbridge.log import LogError
+from liftbridge.net.rpc import RpcFailedError
+from liftbridge.proto.cluster_pb2 import FetchInventoryRequest, FetchInventoryResponse
+
+INVENTORY = PeerRequest("partitions.inventory", FetchInventoryRequest, FetchInventoryResponse)
+# A leader answers with what it has after this long, and is waited for a second longer.
+_SURVEY_TIMEOUT = 3.0
+_CATCH_UP_TIMEOUT = 1.0
+_MAX_CONCURRENT_SURVEYS = 16
+
+
+class InventoryCollector:
+    """The handler of `FetchInventory`, and of the request to each leader."""
+
+    def __init__(
+        self, controller: MetadataController, streams: ReplicaManager, requests: RequestRouter
+    ) -> None:
+        self._controller = controller
+        self._state = controller.state
+        self._streams = streams
+        self._requests = requests
+        requests.serve(INVENTORY, self._of_own)
+
+    async def fetch(self, request: FetchInventoryRequest) -> FetchInventoryResponse:
+        """Return the inventories of the partitions whose leaders answer. Raises MetadataError."""
+        name = request.stream
+        known = self._state.streams.get(name)
+        if known is None or max(request.partitions, default=0) >= len(known.partitions):
+            doubt = "this server cannot tell whether the stream or partition exists"
+            await self._controller.require_current(doubt, _CATCH_UP_TIMEOUT)
+        numbers = {self._state.partition(name, number).id for number in request.partitions}
+        responses = await self._requests.ask_leaders(
+            name,
+            numbers or range(len(self._state.stream(name).partitions)),
+            INVENTORY,
+            lambda led: FetchInventoryRequest(stream=name, partitions=led),
+            _SURVEY_TIMEOUT + 1,
+            retry=False,
+        )
+        response = FetchInventoryResponse()
+        for answer in responses.answers:
+            response.MergeFrom(answer)
+        for number, failure in responses.pending.items():
+            if isinstance(failure, NoResponse) and failure.declined:
+                response.partitions.add(partition=number, next=-1)
+        return response
+
+    async def _of_own(self, request: FetchInventoryRequest) -> FetchInventoryResponse:
+        response = FetchInventoryResponse()
+
+        async def survey(waiting: Iterator[int]) -> None:
+            for number in waiting:
+                # The partition is left out, and reports the cause as a problem of its own.
+                with suppress(RpcFailedError, OSError, LogError):
+                    await self._add(response, request.stream, number)
+
+        waiting = iter(request.partitions)
+        with trio.move_on_after(_SURVEY_TIMEOUT):
+            async with trio.open_nursery() as tasks:
+                for _ in request.partitions[:_MAX_CONCURRENT_SURVEYS]:
+                    tasks.start_soon(survey, waiting)
+        return response
+
+    async def _add(self, response: FetchInventoryResponse, name: str, number: int) -> None:
+        if (partition := self._streams.partition(name, number)) is None:
+            return
+        opens_log = partition.metadata.paused and replicates_paused(self._state.brokers.values())
+        async with self._streams.reading_paused(partition) if opens_log else nullcontext(partition) as leader:
+            if leader is None:
+                return
+            await leader.wait_if_starting_as_leader()
+            await confirm_leader(leader)
+            if leader.serves_as_leader:
+                committed = leader.replica_log.high_watermark + 1
+                inventory = await inventory_of_leader(leader)
+                inventory.encode_into(response.partitions.add(committed=committed))

@@ -1,0 +1,473 @@
+"""Every reader of a period against every way in which a part of it can be missing.
+
+A new reader gets an entry in `READERS`, and a new way to lose messages one in `SCENES`.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import shutil
+import subprocess
+import time
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from pathlib import Path
+
+import pytest
+import released
+from calls import create, fresh, nullable, publish, read_all
+from cli_support import COMMAND, CONFIG, cli, environment
+from console_support import Console, opened
+from harness import Server
+from mirroring import column, wait_copied, write_sources
+from secured import Files
+from servers import NO_FAILOVER, Servers, described, until
+
+from liftbridge.client import Timestamp, sync
+from liftbridge.proto import api_pb2
+
+NAME = "audit"
+ONE_MESSAGE_SEGMENTS = {"segmentMaxBytes": nullable(1)}
+
+
+@dataclass
+class Scene:
+    """A stream with its backups, and a period that has all its messages.
+
+    Attributes:
+        times: the timestamp of each message that a complete read returns, by value.
+        backup_environment: selects the release that makes the backups, if that is not this one.
+    """
+
+    directory: Path
+    stack: ExitStack
+    server: Server = field(init=False)
+    console: Console = field(init=False)
+    url: str = field(default_factory=lambda: f"s3://bucket/{fresh()}")
+    since: int = field(default_factory=time.time_ns)
+    until: int = 0
+    times: dict[str, int] = field(default_factory=dict)
+    backup_environment: dict[str, str] = field(default_factory=dict)
+
+    def start(self, **settings):
+        self.server = self.stack.enter_context(Server(self.directory / "server", CONFIG))
+        create(self.server.api(), NAME, **settings)
+
+    def publish(self, *values, server=None, **fields):
+        for value in values:
+            ack = publish((server or self.server).api(), NAME, value.encode(), **fields)
+            self.times[value] = ack.receptionTimestamp
+
+    def purge(self, offset, server=None):
+        with sync.connect((server or self.server).address) as client:
+            client.cluster.purge_stream(NAME, before_offset=offset)
+
+    def back_up(self, *targets):
+        for target in targets or (self.file, self.url):
+            if target == self.file:
+                Path(target).unlink(missing_ok=True)
+            if self.backup_environment:
+                command = [*COMMAND, "backup", NAME, "-o", target, "--server", self.server.address]
+                subprocess.run(command, env=environment(**self.backup_environment), check=True)
+            else:
+                cli(self.server, "backup", NAME, "-o", target)
+
+    def end(self):
+        """End the period, and back it up."""
+        self.until = time.time_ns()
+        self.back_up()
+
+    @property
+    def file(self):
+        return str(self.directory / "backup")
+
+    @property
+    def period(self):
+        return "--from", f"@{self.since}", "--until", f"@{self.until}"
+
+
+# -- Scenes. Each returns the cause that its readers report, by their source, if there is one. --------------
+
+LIVE = ("leader", "from now on", "directory")
+
+
+def nothing_missing(scene):
+    """Erasure and compaction empty the first offsets on purpose, and later messages come and go."""
+    scene.start(compactEnabled=nullable(True), cleanerInterval=nullable(50), **ONE_MESSAGE_SEGMENTS)
+    scene.publish("replaced", "a", key=b"a")
+    scene.publish("erased", key=b"e")
+    scene.publish("b", key=b"b")
+    with sync.connect(scene.server.address) as client:
+        client.cluster.delete_message(NAME, [2])
+    until(lambda: len(read_all(scene.server.api(), NAME)) == 2)
+    del scene.times["replaced"], scene.times["erased"]
+    scene.end()
+    return {}
+
+
+def removed_before_the_period(scene):
+    scene.start()
+    scene.publish("purged", "older")
+    scene.purge(1)
+    scene.times.clear()
+    scene.since = time.time_ns()
+    scene.publish("a", "b")
+    scene.end()
+    return {}
+
+
+def purge(scene):
+    scene.start()
+    scene.publish("purged", "a", "b")
+    scene.purge(1)
+    scene.end()
+    return dict.fromkeys((*LIVE, "file"), "removed") | {"bucket": "not_kept"}
+
+
+def purge_of_everything(scene):
+    scene.start()
+    scene.publish("purged", "too")
+    scene.purge(2)
+    scene.end()
+    return dict.fromkeys((*LIVE, "file"), "removed") | {"bucket": "not_kept"}
+
+
+def retention(scene):
+    scene.start(retentionMaxMessages=nullable(2), cleanerInterval=nullable(50), **ONE_MESSAGE_SEGMENTS)
+    scene.publish("removed", "too", "a", "b")
+    until(lambda: column(scene.server, NAME, "first") == {0: 2})
+    scene.end()
+    return dict.fromkeys((*LIVE, "file"), "removed") | {"bucket": "not_kept"}
+
+
+def hole_between_backups(scene):
+    scene.start()
+    scene.publish("a", "b")
+    scene.back_up(scene.url)
+    scene.publish("missed", "c", "d")
+    scene.purge(3)
+    scene.end()
+    return dict.fromkeys((*LIVE, "file"), "removed") | {"bucket": "between_backups"}
+
+
+def give_up_offset(scene, offset):
+    assert scene.server.stop() == 0
+    (segment,) = scene.server.data_dir.glob(f"streams/*/0/{offset:020}.log")
+    segment.unlink()
+    cli(None, "log", "repair", str(segment.parent), "--accept-loss")
+    scene.server.start()
+
+
+def offsets_given_up(scene):
+    scene.start(**ONE_MESSAGE_SEGMENTS)
+    scene.publish("a", "b", "lost", "c", "d")
+    give_up_offset(scene, 2)
+    scene.end()
+    return dict.fromkeys((*LIVE, "file", "bucket"), "lost")
+
+
+def offsets_given_up_after_a_backup(scene):
+    scene.start(**ONE_MESSAGE_SEGMENTS)
+    scene.publish("a", "b", "lost", "c", "d")
+    scene.back_up(scene.url)
+    give_up_offset(scene, 2)
+    scene.end()
+    return dict.fromkeys((*LIVE, "file"), "lost")
+
+
+def recovery_from_an_outdated_directory(scene):
+    scene.start()
+    server, outdated = scene.server, scene.directory / "outdated"
+    scene.publish("a", "b")
+    assert server.stop() == 0
+    shutil.copytree(server.data_dir, outdated)
+    server.start()
+    scene.publish("lost")
+    assert server.stop() == 0
+    shutil.rmtree(server.data_dir)
+    outdated.rename(server.data_dir)
+    cli(None, "recover", str(server.data_dir), "--accept-loss")
+    server.start()
+    scene.publish("c", "d")
+    scene.end()
+    return dict.fromkeys((*LIVE, "file", "bucket"), "unclean_election")
+
+
+def stored_after_the_backup(scene):
+    scene.start()
+    scene.publish("a", "b")
+    scene.back_up()
+    scene.publish("late")
+    scene.until = time.time_ns()
+    return dict.fromkeys(("file", "bucket"), "not_backed_up")
+
+
+def back_up_uncommitted(scene):
+    """Back up while the last messages wait for a follower, and return that server."""
+    config = CONFIG | NO_FAILOVER | {"cursors.stream.replication.factor": 3}
+    servers = scene.stack.enter_context(Servers(scene.directory, 3, config))
+    create(servers.any_api(), NAME, replicationFactor=2, minIsr={"value": 2})
+    servers.wait_in_sync(NAME, 2)
+    scene.server = servers.leader_of(NAME)
+    (follower,) = {*map(servers.named, described(scene.server.api(), NAME).replicas)} - {scene.server}
+    scene.publish("a", "b", ackPolicy=api_pb2.ALL)
+    assert follower.stop() == 0
+    scene.publish("late", "too", ackPolicy=api_pb2.LEADER)
+    scene.end()
+    return follower
+
+
+def commit_and_back_up(scene, follower):
+    scene.back_up(scene.url)
+    follower.start()
+    wait_copied(scene.server, NAME, 4)
+    for _ in range(2):
+        scene.back_up(scene.url)
+
+
+def committed_after_the_backup(scene):
+    """The file is from before the commit. The bucket also has backups from after it."""
+    follower = back_up_uncommitted(scene)
+    check(scene, read_table(None, scene), "uncommitted")
+    check(scene, read_table(scene.url, scene), "not_backed_up")
+    commit_and_back_up(scene, follower)
+    return {"file": "not_backed_up"}
+
+
+def stopped_mirror(scene):
+    """Mirror two messages, stop the mirror, and return the source."""
+    source = scene.stack.enter_context(Server(scene.directory / "source"))
+    create(source.api(), NAME)
+    config = write_sources(scene.directory / "sources.yaml", eu={"servers": [source.address]})
+    scene.server = scene.stack.enter_context(Server(scene.directory / "server", CONFIG | config))
+    cli(scene.server, "mirror", "create", NAME, "--from", "eu")
+    scene.publish("a", "b", server=source)
+    wait_copied(scene.server, NAME, 2)
+    assert scene.server.stop() == 0
+    return source
+
+
+def lagging_mirror(scene):
+    source = stopped_mirror(scene)
+    scene.publish("late", server=source)
+    assert source.stop() == 0
+    scene.server.start()
+    scene.end()
+    # A reader without an end gets these messages when they arrive.
+    return dict.fromkeys(("leader", "directory", "file", "bucket"), "mirror_lags")
+
+
+def mirror_that_was_overtaken(scene):
+    source = stopped_mirror(scene)
+    scene.publish("missed", "c", "d", server=source)
+    scene.until = scene.times["d"]
+    scene.purge(3, source)
+    scene.server.start()
+    wait_copied(scene.server, NAME, 5)
+    scene.back_up()
+    return dict.fromkeys((*LIVE, "file", "bucket"), "lost")
+
+
+SCENES = [
+    nothing_missing,
+    removed_before_the_period,
+    purge,
+    purge_of_everything,
+    retention,
+    hole_between_backups,
+    offsets_given_up,
+    offsets_given_up_after_a_backup,
+    recovery_from_an_outdated_directory,
+    stored_after_the_backup,
+    committed_after_the_backup,
+    lagging_mirror,
+    mirror_that_was_overtaken,
+]
+
+
+# -- Readers. Each returns the values that it has read, or None, and the uncovered periods. -----------------
+
+
+def noted(done):
+    """Return the periods in the notes of a command with --json."""
+    notes = [note for note in map(json.loads, done.err.splitlines()) if "uncovered" in note]
+    assert all("is not covered in partition 0" in note["note"] for note in notes)
+    return [period for note in notes for period in note["uncovered"]]
+
+
+def source_flags(source):
+    return () if source is None else ("--source", source)
+
+
+def read_table(source, scene):
+    rows = scene.directory / f"{fresh()}.csv"
+    done = cli(scene.server, "table", NAME, *source_flags(source), *scene.period, "--to", str(rows), "--json")
+    assert done.documents[0]["uncovered"] == noted(done)
+    return [row["value"] for row in csv.DictReader(rows.read_text().splitlines())], noted(done)
+
+
+def subscribe(source, scene, *, reverse=False):
+    start, stop = (scene.until, scene.since) if reverse else (scene.since, scene.until)
+    flags = ["--from", f"@{start}", "--to", f"@{stop}", *source_flags(source), *["--reverse"] * reverse]
+    done = cli(scene.server, "subscribe", NAME, *flags, "--json")
+    return [each["value"] for each in done.documents], noted(done)
+
+
+def restore(source, scene):
+    copy = fresh()
+    done = cli(scene.server, "restore", source, "--as", copy, *scene.period, "--json")
+    assert done.documents[0]["uncovered"] == noted(done)
+    return [each.value.decode() for each in read_all(scene.server.api(), copy)], noted(done)
+
+
+def dry_run(source, scene):
+    (partition,) = cli(None, "restore", source, "--dry-run", *scene.period, "--json").documents
+    return None, partition["uncovered"]
+
+
+def python_subscription(scene):
+    with (
+        sync.connect(scene.server.address) as client,
+        client.subscribe(NAME, start=Timestamp(scene.since), stop=Timestamp(scene.until)) as messages,
+    ):
+        return [each.value.decode() for each in messages], list(map(asdict, messages.uncovered))
+
+
+def new_group(scene):
+    command = "subscribe", NAME, "--group", fresh(), "--from", f"@{scene.since}", "--until-end", "--json"
+    done = cli(scene.server, *command)
+    assert noted(cli(scene.server, *command)) == []  # the start time no longer applies
+    return None, noted(done)
+
+
+def python_consumer(scene):
+    with (
+        sync.connect(scene.server.address) as client,
+        client.consumer(fresh(), streams=[NAME], start=Timestamp(scene.since)) as consumer,
+    ):
+        return None, list(map(asdict, consumer.uncovered))
+
+
+def reset_group(scene):
+    done = cli(scene.server, "group", "reset", fresh(), "-s", NAME, "--to", f"@{scene.since}", "--json")
+    assert done.documents[0]["uncovered"] == noted(done)
+    return None, noted(done)
+
+
+def shown(document):
+    assert all("is not covered" in each["text"] for each in document["uncovered"])
+    return None, [period for each in document["uncovered"] for period in each["periods"]]
+
+
+def console_page(scene):
+    return shown(scene.console.get("messages", stream=NAME, start=f"@{scene.since}"))
+
+
+def console_export(scene):
+    search = {"stream": NAME, "format": "jsonl", "start": f"@{scene.since}"}
+    lines = scene.console.http.get("/api/export", params=search).content.splitlines()
+    return shown(json.loads(lines[-1])["end"])
+
+
+def console_reset(scene):
+    return shown(scene.console.do("reset-group", group=fresh(), stream=NAME, to=f"@{scene.since}"))
+
+
+READERS = {
+    "leader": [
+        partial(read_table, None),
+        partial(subscribe, None),
+        partial(subscribe, None, reverse=True),
+        python_subscription,
+    ],
+    "from now on": [new_group, python_consumer, reset_group, console_page, console_export, console_reset],
+    "file": [read_table, subscribe, restore, dry_run],
+    "bucket": [read_table, subscribe, restore, dry_run],
+    "directory": [read_table, subscribe],
+}
+
+
+def check(scene, result, cause):
+    """Check that the periods have this cause, contain each missing message, and end at the nearest others."""
+    values, uncovered = result
+    assert [(each["stream"], each["partition"], each["cause"]) for each in uncovered] == (
+        [] if cause is None else [(NAME, 0, cause)]
+    )
+    if values is None:
+        return
+    assert len(values) == len({*values} & scene.times.keys())
+    assert (len(values) == len(scene.times)) == (cause is None)
+    for value, stored_at in scene.times.items():
+        if value in values:
+            assert not any(each["since"] < stored_at < each["until"] for each in uncovered), value
+        else:
+            assert any(each["since"] <= stored_at <= each["until"] for each in uncovered), value
+
+
+@pytest.fixture
+def scene(tmp_path, s3):
+    with ExitStack() as stack:
+        yield Scene(tmp_path, stack)
+
+
+@pytest.mark.parametrize("prepare", SCENES, ids=lambda each: each.__name__)
+def test_every_reader_reports_what_is_missing_and_nothing_else(scene, prepare):
+    causes = prepare(scene)
+    sources = {"file": scene.file, "bucket": scene.url, "directory": str(scene.server.data_dir)}
+    with opened(scene.server.address, allow_changes=True) as scene.console:
+        for kind, readers in READERS.items():
+            for reader in readers:
+                print(kind, reader)
+                check(
+                    scene,
+                    reader(sources[kind], scene) if kind in sources else reader(scene),
+                    causes.get(kind),
+                )
+
+
+def test_permission_to_subscribe_is_enough(tmp_path):
+    files = Files(tmp_path)
+    admin = [f"p, admin, {NAME}, {action}" for action in ("CreateStream", "Publish", "PurgeStream")]
+    everybody = [f"p, {name}, *, FetchMetadata" for name in ("admin", "reader")]
+    files.write_policy(*admin, *everybody, "p, admin, *, ResetGroup", f"p, reader, {NAME}, Subscribe")
+    with Server(tmp_path / "server", CONFIG | files.config()) as server:
+        start = Timestamp(time.time_ns())
+        with sync.connect(server.address, tls=files.context("admin")) as client:
+            client.create_stream(NAME)
+            for _ in range(2):
+                client.publish(NAME, b"x")
+            client.cluster.purge_stream(NAME, before_offset=1)
+            (position,) = client.cluster.reset_group("g", start, stream=NAME)
+            assert [each.cause for each in position.uncovered] == ["unknown"]
+        with (
+            sync.connect(server.address, tls=files.context("reader")) as client,
+            client.subscribe(NAME, start=start) as messages,
+        ):
+            assert [each.cause for each in messages.uncovered] == ["removed"]
+
+
+@pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
+def test_older_servers_show_what_was_removed(scene, version):
+    older = released.environment(released.RELEASES[version])
+    server = Server(scene.directory / "server", CONFIG, environment=older)
+    scene.server = scene.stack.enter_context(server)
+    create(server.api(), NAME)
+    assert reset_group(scene) == (None, [])
+    scene.publish("a", "b", "c")
+    for first, cause in ((0, None), (1, "removed"), (3, "removed")):
+        scene.purge(first)
+        scene.end()
+        for result in (read_table(None, scene), subscribe(None, scene), new_group(scene), reset_group(scene)):
+            check(scene, result, cause)
+        check(scene, read_table(scene.file, scene), cause)
+        check(scene, read_table(scene.url, scene), None)
+
+
+def test_late_commits_are_found_in_the_backups_of_an_older_release(scene):
+    """Those have no inventory, so only the offsets of later backups show that one was short."""
+    scene.backup_environment = released.environment(released.RELEASES["0.8.0"])
+    commit_and_back_up(scene, back_up_uncommitted(scene))
+    for reader in (read_table, restore):
+        check(scene, reader(scene.url, scene), None)
