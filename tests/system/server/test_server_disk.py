@@ -6,12 +6,13 @@ import os
 
 import grpc
 import pytest
-from calls import TIMEOUT, create, publish, read_all, refused, subscribe, take
+from calls import TIMEOUT, create, publish, read_all, refused, subscribe, take, until
 from harness import Server
 from small_disk import DISK_BYTES, MIB, Disk
 
 from liftbridge.broker.datadir import reserve
 from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
+from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 
 REFUSED = "the partition leader could not store the message"
@@ -207,6 +208,22 @@ def test_full_disk_refuses_only_messages_without_space(make, disk, policy):
     api = server.start().api()
     for name in stored:
         assert [message.value for message in read_all(api, name)] == stored[name]
+    assert server.stop() == 0
+
+
+def test_server_starts_on_a_full_disk_and_a_lower_limit_frees_it(make, disk):
+    server = make().start()
+    create(server.api(), "orders")
+    values = [b"%d:" % number + b"x" * 200_000 for number in range(100)]
+    assert publish_each(server.api(), "orders", values)[0] == values
+    assert server.stop() == 0
+    disk.leave(0)
+    server.start()
+    with sync.connect(server.address) as client:
+        client.cluster.edit_stream("orders", retention_max_bytes=16 * MIB)
+    until(lambda: disk.free > 4 * MIB)
+    kept = [message.value for message in read_all(server.api(), "orders")]
+    assert 50 < len(kept) < 80 and kept == values[-len(kept) :]
     assert server.stop() == 0
 
 

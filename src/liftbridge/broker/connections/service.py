@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -25,6 +26,7 @@ from liftbridge.broker.config.tls import nats_ssl_context
 from liftbridge.broker.connections.gaps import DeliveryGapTracker
 from liftbridge.broker.connections.own_addresses import AdvertisedAddresses, find_own_addresses
 from liftbridge.broker.connections.port import limits_of, listen
+from liftbridge.broker.datadir.reserve import make_room
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.embedded import EmbeddedNats
@@ -50,6 +52,7 @@ class EmbeddedNatsService(BaseServerService):
     """
 
     def __init__(self, services: ServiceRegistry, host: str | None, port: int | None) -> None:
+        self._data_dir = services.data.path
         self._nats = nats = services.config.nats
         self._server = EmbeddedNats(
             config_file=nats.embedded_config,
@@ -68,6 +71,9 @@ class EmbeddedNatsService(BaseServerService):
 
     async def start(self) -> None:
         if self._nats.embedded:
+            # NATS reports its port in a file, and only a running server can free a full disk.
+            with suppress(OSError):  # NATS may need less, and otherwise its start fails
+                await trio.to_thread.run_sync(make_room, self._data_dir)
             url = await self.tasks.start(self._server.run)
             logger.info("the embedded NATS server listens on %s", url)
             if self._nats.servers == NatsConfig().servers:

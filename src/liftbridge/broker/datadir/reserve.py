@@ -14,16 +14,20 @@ The calls block. Use them in worker threads.
 from __future__ import annotations
 
 import os
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
 from liftbridge.log.files import is_disk_full
+from liftbridge.util.durable_files import TEMPORARY_SUFFIX, write_all
 
 RESERVE_FILE = "reserve"
 # Enough for thousands of metadata journal entries, which take a few hundred bytes each.
 RESERVE_BYTES = 2 << 20
 STEP_BYTES = 64 << 10
+# XFS creates a file only while several hundred KiB are free, however small the file is.
+NEW_FILE_BYTES = 512 << 10
 # The reserve grows only when this multiple of its size is free, so that it does not fill the disk itself.
 MIN_FREE_FACTOR = 8
 
@@ -38,6 +42,17 @@ def write_with_reserve(data_dir: Path, write: Callable[[], T]) -> T:
         except OSError as error:  # noqa: PERF203 (a retry loop)
             if not is_disk_full(error) or not _release(data_dir):
                 raise
+
+
+def make_room(data_dir: Path) -> None:
+    """Release enough of the reserve for the small files of another program. Raises OSError."""
+
+    def try_writing() -> None:
+        with tempfile.TemporaryFile(dir=data_dir, suffix=TEMPORARY_SUFFIX, buffering=0) as file:
+            write_all(file.fileno(), bytes(NEW_FILE_BYTES), 0)
+            file.truncate(0)  # XFS frees a deleted file only later
+
+    write_with_reserve(data_dir, try_writing)
 
 
 def is_short(data_dir: Path, free: int) -> bool:
