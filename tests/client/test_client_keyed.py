@@ -340,7 +340,7 @@ def test_table_has_the_values_of_when_it_was_made(client, settings):
 
 @pytest.fixture
 def older(server):
-    """A client of a proxy that drops the settings of keyed streams, as servers before 0.5 do."""
+    """A client of a proxy that drops `keyed` and `durability`, as servers before 0.5 do."""
 
     def without_keyed(method, raw):
         if method.endswith("/BeginRestore"):
@@ -350,9 +350,11 @@ def older(server):
             request = api_pb2.CreateStreamRequest.FromString(raw)
             request.ClearField("keyed")
             request.ClearField("keyFromSubject")
+            request.ClearField("durability")
         elif method.endswith("/EditStream"):
             request = cluster_pb2.EditStreamRequest.FromString(raw)
             request.settings.ClearField("keyed")
+            request.settings.ClearField("durability")
         else:
             return raw
         return request.SerializeToString()
@@ -375,6 +377,15 @@ def older(server):
         with sync.connect(f"127.0.0.1:{port}") as connected:
             yield connected
         proxy.stop(None).wait()
+
+
+def test_server_that_ignores_the_durability_is_noticed(older):
+    name = fresh()
+    with pytest.raises(lc.UnsupportedError, match="durability"):
+        older.create_stream(name, durability="replicated")
+    assert older.create_stream(name)  # the stream with one copy was deleted
+    with pytest.raises(lc.UnsupportedError, match="durability"):
+        older.cluster.edit_stream(name, durability="replicated")
 
 
 def test_server_that_ignores_keyed_is_noticed(older, caplog):

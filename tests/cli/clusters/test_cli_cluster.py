@@ -82,7 +82,8 @@ def test_drained_server_leads_again_after_the_drain(three):
     assert "s1" not in {described(three[0].api(), name, number).leader for number in range(6)}
     lines = cli(three[0], "cluster", "status").out.splitlines()
     assert lines[0].startswith("All is well")
-    assert lines[2:-1] == ["s1 is drained; `liftbridge cluster drain s1 --end` lets it lead again."]
+    assert lines[2].startswith("At risk:") and "with one replica" in lines[2] and f"{alone}/0" in lines[2]
+    assert lines[3:-1] == ["s1 is drained; `liftbridge cluster drain s1 --end` lets it lead again."]
 
     assert three[1].stop() == 0
     until(lambda: not described(api, alone, kept).leader)
