@@ -275,7 +275,9 @@ def test_keyed_streams_of_0_5_work_during_the_upgrade_and_a_rollback_keeps_the_h
         ]
 
 
-@pytest.mark.parametrize(("holder", "level"), [("0.4.0", 5), ("0.5.0", 6), ("0.6.0", 7), ("0.7.0", 8)])
+@pytest.mark.parametrize(
+    ("holder", "level"), [("0.4.0", 5), ("0.5.0", 6), ("0.6.0", 7), ("0.7.0", 8), ("0.8.0", 9)]
+)
 def test_hold_of_an_earlier_upgrade_also_holds_the_next(tmp_path, holder, level):
     """Each release keeps the hold in its own file."""
     with started_with(tmp_path, "0.3.0") as (server, client):

@@ -29,7 +29,7 @@ class SecuredServers(Servers):
 
 
 # The refusals of 0.4.0 have no reason, so the current server has to derive it.
-@pytest.fixture(scope="module", params=["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.fixture(scope="module", params=["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def servers(request, tmp_path_factory):
     """The first server runs the release and is the controller."""
     directory = tmp_path_factory.mktemp("mixed")

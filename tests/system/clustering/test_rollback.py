@@ -32,12 +32,13 @@ COMBINATIONS = [
     if stage != "finished" or version in released.LOWER_LEVEL
 ]
 REPRESENTATIVE = [
-    ("0.7.0", "upgraded", "kill"),
+    ("0.8.0", "upgraded", "kill"),
+    pytest.param("0.7.0", "upgraded", "kill", marks=pytest.mark.long),
     pytest.param("0.6.0", "upgraded", "kill", marks=pytest.mark.long),
     pytest.param("0.5.0", "upgraded", "kill", marks=pytest.mark.long),
     pytest.param("0.4.0", "upgraded", "kill", marks=pytest.mark.long),
     pytest.param("0.2.0", "upgraded", "kill", marks=pytest.mark.long),
-    pytest.param("0.7.0", "finished", "kill", marks=pytest.mark.long),
+    pytest.param("0.8.0", "finished", "kill", marks=pytest.mark.long),
 ]
 MORE = soak(3, 30)  # messages that have to be acked in each stream before the next step
 PARTITIONS = 3
