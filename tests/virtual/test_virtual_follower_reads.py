@@ -209,12 +209,6 @@ async def test_member_turns_to_the_leader_and_returns(cluster, fault):
             }[fault]()
             await poll(lambda: not is_read_as_follower(cluster, FOLLOWER))
             ack = await send_until_acked(LEADER, b"during")
-            if fault == "no-controller":  # such a server relays nothing either, so the client has to move
-                await poll(lambda: member.end)
-                assert str(member.end).startswith("UNAVAILABLE")
-                assert member.offsets == list(range(len(member.offsets)))
-                tasks.cancel_scope.cancel()
-                return
             await poll(lambda: ack.offset in member.offsets)
             disk.repair()
             cluster.network.heal()

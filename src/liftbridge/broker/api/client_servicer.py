@@ -113,6 +113,7 @@ class ApiServicer(PublishServicer):
         self._streams = services[PartitionService].streams
         self._readiness = services[PartitionService].readiness
         self._pausing = services[PartitionService].pausing
+        self._erasures = services[PartitionService].erasure_guard
         self._quotas = services[QuotaService]
         self._tasks = tasks
         self._fitness = services[FitnessService]
@@ -398,7 +399,9 @@ class ApiServicer(PublishServicer):
             framing = limit if throttle is None else min(limit, throttle.slice_bytes)
         if throttle is not None:
             throttle.outlet = outlet or request.outlet
-        delivery = Delivery(framing, throttle or outlet or request.outlet, self._frame_cache, self._tasks)
+        delivery = Delivery(
+            framing, throttle or outlet or request.outlet, self._frame_cache, self._tasks, self._erasures
+        )
         is_per_key = input_message.startPosition == api_pb2.LATEST_PER_KEY
         values = current_values(partition, input_message, subscription, delivery) if is_per_key else None
         responses = deliver(partition, subscription, delivery, values)

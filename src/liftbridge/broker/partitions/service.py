@@ -41,6 +41,7 @@ from liftbridge.broker.partitions.maintenance.scrubber import LogScrubber
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
+from liftbridge.broker.partitions.reading.erasure_guard import ErasureGuard
 from liftbridge.broker.partitions.replica import following
 from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
@@ -135,6 +136,9 @@ class PartitionService(BaseServerService):
             expirer=self._expirer,
             autopause=self._autopause,
             standbys=self._standbys,
+        )
+        self.erasure_guard = ErasureGuard(
+            controller, cluster.requests, cluster.lease, cluster.timeouts, self.streams.replica
         )
         controller.subscribe(self.streams.on_operation, self.streams.on_restored)
         controller.subscribe(replication.on_operation, replication.replicator.update_brokers)

@@ -8,6 +8,7 @@
 # - A reader is served only while its task sleeps, so the two never send at the same time.
 # - Whatever is not an ordinary commit wakes the task: a gap, damage, data that is not in memory, a full outlet, the end
 #   of the range, or a change of the partition. The task checks whether the partition may be read before it sleeps.
+# - A follower whose lease has expired may have missed an erasure, and leaves the commit to the tasks (erasure_guard.py).
 # - A sleeping watcher's filter matches no message between its own offset and the shared position.
 
 REPORT_OFFSETS = 65_536
@@ -117,9 +118,12 @@ cdef class LiveReaderSet:
     cdef public object index  # a `FilterIndex`, once there is a watcher
     cdef public bint wants_reports  # whether the next commit has to call `schedule_reports`
     cdef int64_t last_number, watched_offset, watched_timestamp
+    cdef object lease, now
 
-    def __init__(self, partition):
+    def __init__(self, partition, lease, now):
         self.partition = partition
+        self.lease = lease
+        self.now = now
         self.unindexed = {}
         self.watchers = {}
 
@@ -151,6 +155,8 @@ cdef class LiveReaderSet:
         if partition.is_final or partition.cut_off or replica_log._log is None:
             return self.wake_all()
         cdef bint leads = partition.serves_as_leader
+        if not leads and self.now() >= self.lease.until:
+            return self.wake_all()
         limit = replica_log.high_watermark + 1
         begin = max(replica_log._log.start_offset, partition.metadata.purged)
         if self.watchers:

@@ -90,7 +90,8 @@ class PartitionReaders(LiveReaderSet):
     partition: PartitionReplica
 
     def __init__(self, partition: PartitionReplica, tasks: trio.Nursery) -> None:
-        super().__init__(partition)
+        lease = partition.replica_log.services.replicator.lease
+        super().__init__(partition, lease, trio.lowlevel.current_clock().current_time)
         self.reader_count = 0
         self._tasks = tasks
         self._report_queue: dict[SubscriptionReader, FilteredScan] = {}

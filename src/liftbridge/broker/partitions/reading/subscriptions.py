@@ -42,6 +42,7 @@ from liftbridge.broker.partitions.reading.availability import (
     withholds,
 )
 from liftbridge.broker.partitions.reading.decoding import first_offset
+from liftbridge.broker.partitions.reading.erasure_guard import ErasureGuard
 from liftbridge.broker.partitions.reading.frame_cache import EncodedMessageCache, Read
 from liftbridge.broker.partitions.reading.live import SubscriptionReader
 from liftbridge.broker.partitions.reading.read_limits import read_soon
@@ -127,12 +128,14 @@ class Delivery:
         outlet: sends newly committed messages directly while the subscription's task sleeps.
         cache: the reads that the subscribers of this server share.
         tasks: for the timers of reports.
+        erasures: confirms that this server has missed no erasure.
     """
 
     framing: Framing
     outlet: NonblockingResponseSender
     cache: EncodedMessageCache
     tasks: trio.Nursery
+    erasures: ErasureGuard
 
 
 async def refuse_paused(partition: PartitionReplica) -> AsyncIterator[EncodedGrpcMessages]:
@@ -343,11 +346,15 @@ async def read_messages(
     """
     framing = delivery.framing
     read = partial(read_batch, partition, offset, bound, scan, reverse=reverse, framing=framing)
-    if scan is None and not reverse and _shareable(partition, offset):
-        content = partition.replica_log.log_version, framing
-        data, next_offset = await delivery.cache.read(content, offset, bound, read)
-    else:
-        data, next_offset = await read()
+    applied = None
+    while applied is not partition.metadata.erasures:  # an erasure has overtaken the read
+        applied = partition.metadata.erasures
+        if scan is None and not reverse and _shareable(partition, offset):
+            content = partition.replica_log.log_version, framing
+            data, next_offset = await delivery.cache.read(content, offset, bound, read)
+        else:
+            data, next_offset = await read()
+        await delivery.erasures.confirm(partition)
     start = offset if scan is None else scan.search.read_from
     end = max(bound, next_offset + 1) if reverse else min(bound, next_offset)
 
