@@ -134,8 +134,9 @@ async def test_messages_that_were_removed_meanwhile_are_not_awaited(cluster, rem
 @scenario
 async def test_waiting_copy_is_erased_and_holds_back_the_removal_of_its_server(cluster):
     await leave_stuck_copy(cluster)
-    await rpc("s1", "DeleteMessages", stream=STREAM, offsets=[15])
-    await poll(lambda: not files_with(cluster, "s2", VALUES[15]), seconds=2)
+    async with cluster.client("s1") as client:
+        assert (await client.cluster.delete_message(STREAM, 15)).complete
+    assert not files_with(cluster, "s2", VALUES[15])
     await rpc("s1", "RemoveBroker", broker="s2")
     await trio.sleep(10)
     (leaving,) = (each for each in (await status("s1")).brokers if each.id == "s2")

@@ -46,11 +46,13 @@ class ErasureResult:
         gone: the offsets whose records are in no file.
         removed: the subset of `gone` that this erasure removed.
         damaged: the offsets whose segments have to be repaired first.
+        has_damaged_keys: whether such a segment could not be searched for the erased keys.
     """
 
     gone: list[int] = field(default_factory=list)
     removed: list[int] = field(default_factory=list)
     damaged: list[int] = field(default_factory=list)
+    has_damaged_keys: bool = False
 
 
 def erase_records(
@@ -94,6 +96,16 @@ def unerased_keys(log: LogState, end: int) -> ErasedKeys | None:
     return keys
 
 
+def last_doubtful(offsets: Sequence[int], keys: ErasedKeys | None, end: int) -> int:
+    """Return the offset up to which messages that were set aside may be erased ones. Nobody searches those.
+
+    A key that had a message in the log can be there at any offset. For other keys, later copies are spared,
+    because erasing any key would otherwise delete those of all partitions. The operator is told of them.
+    """
+    ends_of_keys = {last for last, *_ in keys.entries} if keys is not None else set()
+    return max([-1, *offsets, *ends_of_keys]) if ends_of_keys.isdisjoint(offsets) else end
+
+
 def erase_keys(log: LogState, keys: ErasedKeys, compaction: Callable[[int], CompactionRun]) -> ErasureResult:
     """Erase the records of these keys, like `erase_records`. `damaged` gets the first offsets of segments."""
     done = ErasureResult()
@@ -130,11 +142,13 @@ def sealed_early(log: LogState, segments: SegmentSnapshot) -> int:
     with a low retention limit.
     """
     erased = log.erased
+    keys = log.erased_keys.entries
     size = segments.active.end
     count = 0
     for sealed in reversed(segments.sealed):
         size += sealed.size
         has_erased = bisect_left(erased, sealed.base_offset) < bisect_left(erased, sealed.next_offset)
+        has_erased = has_erased or any(sealed.base_offset <= last < sealed.next_offset for last, *_ in keys)
         if not has_erased or size > log.options.segment_bytes:
             break
         count += 1

@@ -36,7 +36,14 @@ from liftbridge.core.offset_ranges import joined, without
 from liftbridge.log.compaction import NO_REMOVAL, CompactionResult, CompactionRun, DeletionRemoval
 from liftbridge.log.compaction_state import read_state, truncate_state, write_state
 from liftbridge.log.deduplication import load_with_producers, save_producers
-from liftbridge.log.erasure import ErasureResult, erase_keys, erase_records, forget_erased_keys, unerased_keys
+from liftbridge.log.erasure import (
+    ErasureResult,
+    erase_keys,
+    erase_records,
+    forget_erased_keys,
+    last_doubtful,
+    unerased_keys,
+)
 from liftbridge.log.errors import CleaningStoppedError
 from liftbridge.log.files import is_disk_full, remove_segment
 from liftbridge.log.holes import LogHoles
@@ -643,8 +650,7 @@ class LogMaintenance:
             self._delete_removed()
             end = state.segments.active.next_offset
             keys = unerased_keys(state, end)
-            # Messages that were set aside can have an erased key at any offset.
-            last = max(offsets, default=-1) if keys is None else end
+            last = last_doubtful(offsets, keys, end)
             for path, first in damaged_files(state.directory).items():
                 if first <= last:
                     path.unlink()
@@ -654,11 +660,15 @@ class LogMaintenance:
             if keys is not None:
                 of_keys = erase_keys(state, keys, partial(self._rewriting, throttle))
             done = self._erase([offset for offset in offsets if offset < end], throttle)
-            if last >= 0:  # even if retention or compaction has removed the records from the segments
-                self._forget_write_ahead()
+            self._forget_write_ahead()  # even if retention or compaction has removed the records
             if of_keys.damaged:
                 done.gone = [offset for offset in done.gone if offset < of_keys.damaged[0]]
-            return ErasureResult(done.gone, of_keys.removed + done.removed, of_keys.damaged + done.damaged)
+            return ErasureResult(
+                done.gone,
+                of_keys.removed + done.removed,
+                of_keys.damaged + done.damaged,
+                bool(of_keys.damaged),
+            )
 
     def give_up(self, first: int, next_offset: int, throttle: DiskBandwidthThrottle) -> list[Path]:
         """Remove the records of a range that the cluster has given up, and return where they are set aside.

@@ -36,7 +36,7 @@ from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.broker.stream_state.description import definition_of, describe, subjects_of
 from liftbridge.broker.stream_state.messages import stored_form
 from liftbridge.broker.stream_state.state import export_stream, read_page, state_blocks
-from liftbridge.core.metadata.erasures import ERASED_KEY
+from liftbridge.core.metadata.erasures import erased_keys
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.log.inspect import InspectionFinding, LogInspector
@@ -198,11 +198,11 @@ class LogRestorer:
         )
         where = {"stream": stream.name, "partition": partition.id}
         erased = set(partition.erasures.offsets)
-        erased_keys = ErasedKeys(map(ERASED_KEY.unpack, partition.erasures.keys))
+        keys = ErasedKeys(erased_keys(partition.erasures))
         pending = list[bytes]()
         size = 0
         for record in read_records(inspector, on_damage):
-            if record.offset in erased or erased_keys.covers(record.key or b"", record.offset):
+            if record.offset in erased or keys.covers(record.key or b"", record.offset):
                 continue
             message = api_pb2.Message(
                 offset=record.offset,

@@ -5,26 +5,32 @@ and then commits one metadata operation that lists them. Every replica erases th
 that were down at the time (`partitions/maintenance/eraser.py`). Finally the server asks each replica for its
 progress and reports it.
 
-A key is erased as its newest offsets, with an entry that covers the rest (`core/metadata/erasures.py`).
+A key is erased as its newest offsets, with an entry that covers the rest (`core/metadata/erasures.py`). The
+entry reaches as far as the partition has had the key or has removed any message, because backups, mirrors
+and other replicas may still have those.
 
 Invariants:
 - Only committed offsets are erased, so no later message can be assigned an erased offset.
 - In a keyed stream, a user cannot erase a key's newest message without its older ones.
 - In a compacted stream, the newest message of a key takes along those that it has superseded.
+- When a call returns, no replica delivers the messages any more (`partitions/reading/erasure_guard.py`).
 - A replica is reported as done only if it has confirmed that itself.
 - A repeated request for offsets erases nothing more.
 
-Tests: tests/system/server/test_server_erasures.py, tests/system/clustering/test_erasures.py.
+Tests: tests/cli/transfer/test_erasure_everywhere.py, tests/system/server/test_server_erasures.py.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from itertools import islice
+from dataclasses import replace
+from itertools import islice, starmap
+from typing import NamedTuple
 
 import trio
 
+from liftbridge._log import hashes_of_key
 from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, leader_unavailable
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
@@ -35,14 +41,30 @@ from liftbridge.broker.partitions.maintenance.erased_keys import (
     emptied_keys,
     erased_key,
     erasure_refusal,
+    inherited_messages,
+    removed_end,
     stored_messages,
 )
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import NoResponse, PeerRequest, answered
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.erasures import ERASED_ID, KEPT, MAX_AT_ONCE, check_offsets, ids_at, keys_at
-from liftbridge.core.metadata.features import DELETIONS_LEVEL, ERASED_IDS_LEVEL, check_level
+from liftbridge.core.metadata.erasures import (
+    EARLIER_OFFSET,
+    ERASED_ID,
+    KEPT,
+    MAX_AT_ONCE,
+    WHOLE_KEY,
+    check_offsets,
+    ids_at,
+    keys_at,
+)
+from liftbridge.core.metadata.features import (
+    DELETIONS_LEVEL,
+    ERASED_IDS_LEVEL,
+    ERASURE_HISTORY_LEVEL,
+    check_level,
+)
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.pausing import named_partition
@@ -69,6 +91,22 @@ SEARCH_SHARE = 0.8
 _logger = logging.getLogger("liftbridge.cleaner")
 
 
+class _FoundKey(NamedTuple):
+    """The result of the search for a key in one partition.
+
+    Attributes:
+        offsets: its newest offsets.
+        whole_key: the `WHOLE_KEY` that erases it, or nothing before the upgrade is finished.
+        leader_epoch: the epoch of the leader that has searched.
+        unsearched: why some replicas may keep it.
+    """
+
+    offsets: list[int]
+    whole_key: bytes
+    leader_epoch: int
+    unsearched: dict[str, str]
+
+
 class EraseHandler:
     """The handler of erasure requests from operators, and of the related requests from other servers."""
 
@@ -79,6 +117,7 @@ class EraseHandler:
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
         self._eraser = services[PartitionService].eraser
+        self._guard = services[PartitionService].erasure_guard
         self._authorizer = services[AccessControlService].authorizer
         self._requests.serve(FIND_KEY, self._answer_key)
         self._requests.serve(PLAN_ERASURE, self._answer_plan)
@@ -89,31 +128,31 @@ class EraseHandler:
     ) -> cluster_pb2.DeleteMessagesResponse:
         """Erase messages, and return the progress of each replica. Raises MetadataError."""
         check_purge_stream(request.stream)
-        if not request.key:
-            check_offsets(request.offsets)
-        elif request.offsets:
+        if request.key and request.offsets:
             raise invalid("specify either a key or offsets")
+        if not request.key and (request.offsets or not request.stream_id):
+            check_offsets(request.offsets)
         await self._controller.refresh()
-        offsets = sorted(set(request.offsets))
-        unsearched = dict[str, str]()
-        if request.key:
-            offsets, unsearched = await self._find_key(request, context.deadline)
+        found = await self._find_key(request, context.deadline) if request.key else None
+        offsets = sorted(set(request.offsets)) if found is None else found.offsets
         empty = set(offsets).intersection(self._resolve(request)[1].erasures.offsets)
-        if new := [offset for offset in offsets if offset not in empty]:
-            empty.update(await self._commit(request, new, context))
+        new = [offset for offset in offsets if offset not in empty]
+        if new or (found is not None and found.whole_key):
+            empty.update(await self._commit(request, new, found, context))
         stream, metadata = self._resolve(request)
         response = cluster_pb2.DeleteMessagesResponse(
-            stream_id=str(stream.stream_id),
-            partition=metadata.id,
-            empty=sorted(empty),
-            offsets=offsets if request.key else (),
+            stream_id=str(stream.stream_id), partition=metadata.id, empty=sorted(empty)
         )
-        if request.key and not stream.settings.is_keyed:
-            response.next_partition = (metadata.id + 1) % len(stream.partitions)
-        wait = max(0.0, min(ERASE_TIMEOUT, (context.deadline - trio.current_time()) / 2))
+        unsearched = {}
+        if found is not None:
+            unsearched = found.unsearched
+            response.offsets.extend(offsets)
+            response.key_recorded = bool(found.whole_key)
+            if not stream.settings.is_keyed:
+                response.next_partition = (metadata.id + 1) % len(stream.partitions)
         states = dict.fromkeys(metadata.replicas, internal_pb2.ErasureAnswer(erased=True))
-        if offsets:
-            states = await self._states(stream, metadata, offsets, wait)
+        if offsets or metadata.erasures.whole_keys:
+            states = await self._progress(stream, metadata, offsets, context.deadline)
         states |= {broker: internal_pb2.ErasureAnswer(hindrance=why) for broker, why in unsearched.items()}
         for broker, answer in states.items():
             if answer.erased:
@@ -125,21 +164,53 @@ class EraseHandler:
                 response.pending.add(broker=broker, reason=reason, working=working)
         return response
 
+    async def _progress(
+        self, stream: StreamRecord, metadata: PartitionRecord, offsets: Sequence[int], deadline: float
+    ) -> dict[str, internal_pb2.ErasureAnswer]:
+        """Wait until the messages are hidden, and return the progress of all servers that have files."""
+        wait = max(0.0, min(ERASE_TIMEOUT, (deadline - trio.current_time()) / 2))
+        state = self._controller.state
+        others = [
+            broker.id
+            for broker in state.brokers.values()
+            if broker.id not in metadata.replicas
+            and state.registry.alive(broker.id)
+            and broker.feature_level >= ERASURE_HISTORY_LEVEL
+        ]
+        former = dict[str, internal_pb2.ErasureAnswer]()
+
+        async def ask_others() -> None:
+            question = self._question(stream, metadata, offsets, wait)
+            answers = await self._requests.ask_all(others, ERASURE_STATE, question, wait + RESPONSE_TIMEOUT)
+            former.update((broker, each) for broker, each in answered(answers).items() if not each.erased)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._guard.wait_hidden, stream, metadata)
+            nursery.start_soon(ask_others)
+            states = await self._states(stream, metadata, offsets, wait)
+        return states | former
+
     async def _commit(
-        self, request: cluster_pb2.DeleteMessagesRequest, offsets: Sequence[int], context: CallContext
+        self,
+        request: cluster_pb2.DeleteMessagesRequest,
+        offsets: Sequence[int],
+        found: _FoundKey | None,
+        context: CallContext,
     ) -> Sequence[int]:
         """Record an operator's erasure of the sorted `offsets`. Returns those that had no message."""
         client = "" if self._authorizer is None else self._authorizer.client_of(context)
-        plan = await self._plan(request, offsets, checks_keys=not request.key)
+        plan = await self._plan(request, offsets, checks_keys=found is None)
         if plan.refusal:
             raise MetadataError(Reason.FAILED_PRECONDITION, f"nothing was erased: {plan.refusal}")
-        if request.key:
+        if found is not None and offsets:
             plan.keys.append(erased_key(request.key, offsets[-1]))
         stream, metadata = self._resolve(request)
         if partition_settings(self._config, stream).log.compact and not self._finds_keys(metadata, plan):
             feature = "erasing in a compacted partition whose leader runs an earlier release"
             await self._controller.require_level(DELETIONS_LEVEL, feature)
         operation = await self._operation(stream, metadata, offsets, plan)
+        if found is not None:
+            operation = replace(operation, whole_keys=found.whole_key, leader_epoch=found.leader_epoch)
         try:
             await self._controller.propose(operation)
         except MetadataError as error:
@@ -158,10 +229,8 @@ class EraseHandler:
         is_current = plan.leader_epoch == metadata.leader_epoch
         return is_current and leader is not None and leader.feature_level >= DELETIONS_LEVEL
 
-    async def _find_key(
-        self, request: cluster_pb2.DeleteMessagesRequest, deadline: float
-    ) -> tuple[list[int], dict[str, str]]:
-        """Return the offsets by which to erase a key, and why some replicas may keep it."""
+    async def _find_key(self, request: cluster_pb2.DeleteMessagesRequest, deadline: float) -> _FoundKey:
+        """Search the replicas for a key. Raises MetadataError."""
         await self._controller.require_level(DELETIONS_LEVEL, "erasing a key")
         if not request.HasField("partition"):
             stream = self._controller.state.stream(request.stream)
@@ -189,7 +258,12 @@ class EraseHandler:
         for broker, result in answers.items():
             if result.set_aside and not offsets:  # an erasure would have deleted them
                 unsearched[broker] = f"the messages in {result.set_aside} are not searched, so delete them"
-        return offsets, unsearched
+        whole_key = b""
+        if self._controller.state.in_effect(ERASURE_HISTORY_LEVEL):
+            leader = answers[metadata.leader]
+            last = max([leader.removed_end - 1, *offsets])
+            whole_key = WHOLE_KEY.pack(last, *hashes_of_key(request.key), leader.time)
+        return _FoundKey(offsets, whole_key, metadata.leader_epoch, unsearched)
 
     async def _search_replicas(
         self, stream: StreamRecord, metadata: PartitionRecord, key: bytes, deadline: float
@@ -228,14 +302,19 @@ class EraseHandler:
         """Repeat the erasures of an original stream in its restored copy or mirror. Raises MetadataError.
 
         `ids` and `keys` are as in `ErasedOffsetList`. With `only_stored`, offsets without a message are
-        skipped. This does not wait for the replicas.
+        skipped. This does not wait until the replicas have finished.
         """
         request = cluster_pb2.DeleteMessagesRequest(
             stream=stream.name, stream_id=str(stream.stream_id), partition=partition
         )
-        remembered = set(self._resolve(request)[1].erasures.offsets)
+        erasures = self._resolve(request)[1].erasures
+        remembered = {*erasures.offsets, *(each for (each,) in EARLIER_OFFSET.iter_unpack(erasures.earlier))}
         unerased = [offset for offset in offsets if offset not in remembered]
         for first in range(0, len(unerased), MAX_AT_ONCE):
+            if first:  # only a limited number of erasures may be incomplete
+                await self._states(
+                    *self._resolve(request), unerased[first - MAX_AT_ONCE : first], ERASE_TIMEOUT
+                )
             new = sorted(unerased[first : first + MAX_AT_ONCE])
             plan = await self._plan(request, new)
             plan.ids.extend(ids)
@@ -245,6 +324,21 @@ class EraseHandler:
                 _logger.info(
                     "%s/%d: erased %d offsets, as in the original stream", stream.name, partition, len(new)
                 )
+
+    async def copy_erased_keys(self, stream: StreamRecord, partition: int, whole_keys: bytes) -> None:
+        """Repeat the `whole_keys` of an original stream, like `copy_erasures`."""
+        request = cluster_pb2.DeleteMessagesRequest(
+            stream=stream.name, stream_id=str(stream.stream_id), partition=partition
+        )
+        known = set(WHOLE_KEY.iter_unpack(self._resolve(request)[1].erasures.whole_keys))
+        if new := [key for key in WHOLE_KEY.iter_unpack(whole_keys) if key not in known]:
+            await self._controller.require_level(ERASURE_HISTORY_LEVEL, "copying erased keys")
+            last = max(key[0] for key in new)
+            plan = await self._plan(request, [last] if last >= 0 else [])
+            operation = await self._operation(*self._resolve(request), (), plan)
+            await self._controller.propose(
+                replace(operation, whole_keys=b"".join(starmap(WHOLE_KEY.pack, new)))
+            )
 
     def _resolve(self, request: cluster_pb2.DeleteMessagesRequest) -> tuple[StreamRecord, PartitionRecord]:
         """Return the stream and partition of a request, and pin the request to the stream's UUID."""
@@ -268,7 +362,7 @@ class EraseHandler:
         async def prepare(_: object) -> None:
             current = self._resolve(request)[1]
             # Such a paused partition has closed its log, so resume it before asking about its offsets.
-            if current.paused and len(current.replicas) == 1 and not current.erasures.offsets:
+            if current.paused and len(current.replicas) == 1 and not current.erasures.hides_messages:
                 await self._pausing.resumed(stream.name, metadata.id)
             question.applied = state.applied_index
 
@@ -311,6 +405,7 @@ class EraseHandler:
         if metadata.erasures.offsets and len(metadata.erasures.offsets) + len(offsets) > KEPT:
             states = await self._states(stream, metadata, (), 0)
         confirmed = min((state.confirmed for state in states.values()), default=0)
+        keeps_history = self._controller.state.in_effect(ERASURE_HISTORY_LEVEL)
         ids = ids_at(plan.ids, offsets) if self._controller.state.in_effect(ERASED_IDS_LEVEL) else ()
         return EraseMessagesOperation(
             stream.name,
@@ -322,6 +417,8 @@ class EraseHandler:
             tuple(states),
             ids,
             keys_at(plan.keys, offsets),
+            keeps_earlier=keeps_history,
+            inherited=plan.inherited if keeps_history else b"",
         )
 
     async def _states(
@@ -381,6 +478,8 @@ class EraseHandler:
             plan.empty.extend(await trio.to_thread.run_sync(_empty_offsets, log, question.offsets))
             if log.options.keyed and not self._controller.state.in_effect(DELETIONS_LEVEL):
                 plan.ids[:] = await trio.to_thread.run_sync(ids_without_keys, log, list(plan.ids))
+            created = partition.stream.creation_ns
+            plan.inherited = await trio.to_thread.run_sync(inherited_messages, log, question.offsets, created)
             if not question.skips_keys:
                 await trio.to_thread.run_sync(_check_keys, log, question.offsets, floor, plan)
         except (OSError, LogError):
@@ -415,10 +514,16 @@ class EraseHandler:
                 await partition.waiters.wait()
         if offsets and partition.replica_log.high_watermark < offsets[0]:
             return internal_pb2.KeyOffsets(hindrance="the key's newest message is not committed yet")
-        return internal_pb2.KeyOffsets(offsets=offsets, set_aside=", ".join(map(str, copies)))
+        # This is read after the search, during which retention or compaction may have removed the key.
+        return internal_pb2.KeyOffsets(
+            offsets=offsets,
+            set_aside=", ".join(map(str, copies)),
+            removed_end=min(removed_end(log, partition.metadata), partition.replica_log.high_watermark + 1),
+            time=max(partition.replica_log.services.clock(), log.last_timestamp),
+        )
 
     async def _answer_state(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasureAnswer:
-        """Report the erasure progress of the local replica."""
+        """Report the erasure progress of the local replica, or of what is left of a former one."""
         await self._controller.consensus.wait_applied(question.applied)
         answer = internal_pb2.ErasureAnswer()
         with trio.move_on_after(min(question.wait, ERASE_TIMEOUT)):
@@ -426,10 +531,21 @@ class EraseHandler:
                 if (partition := self._replica(question)) is not None:
                     answer.erased, answer.hindrance = self._eraser.state(partition, question.offsets)
                     answer.confirmed = self._eraser.confirmed(partition)
-                    if answer.erased:
-                        break
+                else:
+                    answer.erased, answer.hindrance = self._state_without_replica(question)
+                if answer.erased:
+                    break
                 await self._eraser.wait_changed()
         return answer
+
+    def _state_without_replica(self, question: internal_pb2.ErasureQuestion) -> tuple[bool, str]:
+        stream = self._controller.state.stream_by_id(decode_stream_id(question.stream_id))
+        if stream is None or self._controller.broker in stream.partitions[question.partition].replicas:
+            return False, ""
+        copy = self._streams.remover.copy_of((stream.stream_id, question.partition))
+        if copy is None or copy.has_erased(stream.partitions[question.partition].erasures):
+            return True, ""
+        return False, copy.defect and f"it keeps a former replica in {copy.directory}, and {copy.defect}"
 
 
 def _newest_offsets(log: Log, key: bytes, last: int) -> list[int]:

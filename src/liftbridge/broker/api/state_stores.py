@@ -43,6 +43,7 @@ class ClusterStateStores:
         self._missing_cursors = missing_cursors
         self._queues = queues
         self.erase = erasing.copy_erasures
+        self.erase_keys = erasing.copy_erased_keys
 
     async def cursor_page(self, stream: str, partition: int, after: bytes) -> positions_pb2.CursorList:
         query = internal_pb2.CursorQuery(partition=partition, stream=stream, after=after, most=PAGE_SIZE)

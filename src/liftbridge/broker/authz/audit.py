@@ -107,7 +107,9 @@ def log_erasure(
 ) -> None:
     """Log who erased which messages. This is always logged, even without authorization."""
     who = f"client {shown(client)}" if client else "a client without a name"
-    what = f"stream {shown(stream)}, partition {partition}, offsets {' '.join(map(str, offsets))}"
+    listed = " ".join(map(str, offsets))
+    what = f"stream {shown(stream)}, partition {partition}, "
+    what += f"offsets {listed}" if listed else "a key without messages"
     logger.warning("%s: %s, %s, peer %s", "erased" if certain else "perhaps erased", who, what, peer)
 
 

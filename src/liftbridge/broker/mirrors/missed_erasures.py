@@ -1,8 +1,8 @@
 """Finds the messages that a source erased while its mirror was disconnected.
 
-A source remembers only its latest erasures. If it has forgotten some that the mirror never saw, the mirror
-rereads the partition and erases every message that the source no longer has. It cannot distinguish erased
-messages from compacted ones, and errs on the side of erasing.
+A source before version 0.9 remembers only its latest erasures. If it has forgotten some that the mirror never
+saw, the mirror rereads the partition and erases every message that the source no longer has. It cannot
+distinguish erased messages from compacted ones, and errs on the side of erasing.
 
 Tests: tests/system/server/test_server_mirror_state.py.
 """

@@ -43,10 +43,10 @@ from liftbridge.broker.partition_health import (
 )
 from liftbridge.broker.stream_state import state
 from liftbridge.broker.stream_state.description import definition_of, settings_in_effect, subjects_of
-from liftbridge.broker.stream_state.kinds import ConsumerStateStoreSet, kind_of
+from liftbridge.broker.stream_state.kinds import ConsumerStateStoreSet, erased_since, kind_of
 from liftbridge.broker.stream_state.state import ExportedStream, ItemKey
 from liftbridge.core.metadata.erasures import MAX_AT_ONCE
-from liftbridge.core.metadata.features import STREAM_STATE_LEVEL
+from liftbridge.core.metadata.features import ERASURE_HISTORY_LEVEL, STREAM_STATE_LEVEL
 from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
 from liftbridge.core.metadata.mirrors import edit_for
 from liftbridge.core.metadata.model import OWN_SUBJECTS, MirrorSyncState, StreamRecord, StreamSettings
@@ -186,9 +186,10 @@ class MirrorStateCopier:
             failures.append(error)
         ends = await self._services.ends.of(self._stream()) if exported.items or self._imported else {}
         state_ns, complete = await self._import(stores, exported, ends, with_letters=not failures)
-        if not all(map(self._can_store, exported.items)):
+        if refused := [item for item in exported.items if not self._can_store(item)]:
+            what = "ordered queues" if refused[0].queue.ordered else "erased keys"
             advice = "run `liftbridge cluster upgrade finish`"
-            failures.append(_permanent("this cluster cannot store its ordered queues yet", advice))
+            failures.append(_permanent(f"this cluster cannot store its {what} yet", advice))
         if exported.problem:
             failures.append(_stale(f"source {source.source.name} cannot read all of it: {exported.problem}"))
         if complete and not failures:
@@ -204,6 +205,8 @@ class MirrorStateCopier:
         self._check_limits(exported)
 
     def _can_store(self, item: State) -> bool:
+        if item.erasure_history.keys:
+            return self._controller.state.in_effect(ERASURE_HISTORY_LEVEL)
         return not item.queue.ordered or self._controller.state.in_effect(ORDER_LEVEL)
 
     def _followed(self, exported: ExportedStream) -> MirrorSyncState:
@@ -301,8 +304,15 @@ class MirrorStateCopier:
             if self._target.mirror().check_of(number).divergence:
                 continue
             end = ends[number].committed
-            if erasures.forgotten > applied.get(number, 0) and end:
-                await self._erase_absent(source.client, stores, source.name, number, end)
+            if (missed := erasures.forgotten - applied.get(number, 0)) > 0 and end:
+                items = (each for each in exported.items if each.partition == number)
+                offsets, is_complete = erased_since(items, applied.get(number, 0))
+                if is_complete:
+                    await stores.erase(
+                        self._stream(), number, [each for each in offsets[:missed] if each < end]
+                    )
+                else:
+                    await self._erase_absent(source.client, stores, source.name, number, end)
             pending = (index for index, offset in enumerate(erasures.offsets) if offset >= end)
             applied[number] = erasures.forgotten + next(pending, len(erasures.offsets))
         return tuple(applied.get(number, 0) for number in range(max(applied, default=-1) + 1))

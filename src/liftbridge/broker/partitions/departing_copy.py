@@ -22,8 +22,8 @@ from liftbridge.broker.replication.range_verification import ask_to_verify
 from liftbridge.broker.requests import RequestRouter
 from liftbridge.core.metadata.brokers import RegisteredBroker
 from liftbridge.core.metadata.deletions import may_have_missed
-from liftbridge.core.metadata.erasures import ERASED_KEY
-from liftbridge.core.metadata.model import NO_ERASURES, PartitionRecord, StreamRecord
+from liftbridge.core.metadata.erasures import erased_keys
+from liftbridge.core.metadata.model import NO_ERASURES, ErasedOffsetList, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import encode_key
 from liftbridge.core.offset_ranges import OffsetRanges, joined, named_ranges, overlap, without
 from liftbridge.core.replication.verdict import Confirmations, confirmed_by, unconfirmed
@@ -92,6 +92,10 @@ class DepartingCopy:
             self.may_have_missed_deletions or self.erasures_before < self.metadata.erasures.forgotten
         )
 
+    def has_erased(self, erasures: ErasedOffsetList) -> bool:
+        """Return whether the files are known to have none of these messages."""
+        return not erasures.hides_messages or erasures == self._erased
+
     def cancel(self) -> None:
         """End the copy's task, and leave its files."""
         self.is_cancelled = True
@@ -118,11 +122,11 @@ class DepartingCopy:
 
     def _apply_removals(self, log: Log, metadata: PartitionRecord) -> str:
         erasures = metadata.erasures
-        log.hide(tuple(sorted(erasures.offsets)), metadata.purged, [*map(ERASED_KEY.unpack, erasures.keys)])
+        log.hide(tuple(sorted(erasures.offsets)), metadata.purged, erased_keys(erasures))
         start = min(max(metadata.purged, self._leader_start), log.next_offset)
         if log.maintenance.ends_before(start):
             log.maintenance.drop_before(start)
-        if erasures.offsets and erasures != self._erased:
+        if not self.has_erased(erasures):
             if log.maintenance.erase(erasures.offsets, self._throttle).damaged:
                 return "a damaged segment of the copy may still have erased messages"
             self._erased = erasures

@@ -206,6 +206,10 @@ class ReplicaRemover:
 
     # -- reports
 
+    def copy_of(self, key: PartitionKey) -> DepartingCopy | None:
+        """Return the former replica of a partition, if this server still keeps it."""
+        return self._copies.get(key)
+
     def problem(self) -> ServerProblem | None:
         """Return the problem that copies wait, or None. It describes one that is stuck, if any is."""
         if not (waiting := list(filter(_is_overdue, self._copies.values()))):

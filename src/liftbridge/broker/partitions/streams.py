@@ -652,7 +652,7 @@ class ReplicaManager:
         """Whether a paused partition's log must stay open for replication, erasure or `reading_paused`."""
         metadata = partition.metadata
         is_read = (partition.stream.stream_id, metadata.id) in self._paused_readers
-        needed = len(metadata.replicas) > 1 or bool(metadata.erasures.offsets) or is_read
+        needed = len(metadata.replicas) > 1 or metadata.erasures.hides_messages or is_read
         return needed and replicates_paused(self._state.brokers.values())
 
     @contextlib.asynccontextmanager

@@ -26,7 +26,7 @@ from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetterStore, job_of, letter_of, queue_id
-from liftbridge.core.metadata.erasures import ERASED_KEY
+from liftbridge.core.metadata.erasures import erased_keys
 from liftbridge.core.metadata.validation import shown
 from liftbridge.core.queues.core import QueueStateMachine
 from liftbridge.core.queues.reads import MAX_READ_GAP
@@ -179,7 +179,7 @@ class DeadJobManager:
             self._report_problem(error)
             raise DeadLettersUnavailableError(self.problem, unerased) from error
         jobs = [job_of(api_pb2.Message.FromString(letter)) for letter in answer.letters]
-        keys = ErasedKeys(map(ERASED_KEY.unpack, self._partition.metadata.erasures.keys))
+        keys = ErasedKeys(erased_keys(self._partition.metadata.erasures))
         jobs = [job for job in jobs if not keys.covers(job.key, job.offset)]
         return jobs, next(iter(unerased[len(answer.offsets) :]), None)
 

@@ -17,10 +17,10 @@ Tests: tests/cli/transfer/test_cli_backup_state.py, tests/system/server/test_ser
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from liftbridge.core.metadata.erasures import ids_at
+from liftbridge.core.metadata.erasures import EARLIER_OFFSET, WHOLE_KEY, ids_at
 from liftbridge.core.queues import transfer
 from liftbridge.proto import backup_pb2, positions_pb2, queue_state_pb2
 from liftbridge.proto.backup_pb2 import State
@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 # A page of state items ends once it has reached this size.
 PAGE_BYTES = 1 << 20
+# The size of a piece of an erasure history. Pieces never change once they are full.
+HISTORY_PIECE_BYTES = 1000 * WHOLE_KEY.size
 _NO_POSITION = -1
 
 
@@ -82,6 +84,9 @@ class ConsumerStateStoreSet(ConsumerStateSource, Protocol):
 
         `ids` and `keys` are as in `ErasedOffsetList`. With `only_stored`, empty offsets are skipped too.
         """
+
+    async def erase_keys(self, stream: StreamRecord, partition: int, whole_keys: bytes) -> None:
+        """Erase keys up to committed offsets. `whole_keys` is as in `ErasedOffsetList`."""
 
 
 class StreamStateExportPage(NamedTuple):
@@ -277,8 +282,80 @@ class ErasureStateHandler(StreamStateHandler):
             )
 
 
+class ErasureHistoryHandler(StreamStateHandler):
+    """The erased keys, and the offsets that `ErasureStateHandler` no longer lists.
+
+    Only the keys are written. The offsets concern those who took messages before the erasure: a mirror
+    (`mirrors/missed_erasures.py`) and the older backups in a bucket (`backup/objects/erasures.py`).
+    """
+
+    name = "erasure_history"
+    of_consumers = False
+
+    async def read(
+        self, stores: ConsumerStateSource, stream: StreamRecord, after: bytes
+    ) -> StreamStateExportPage:
+        first, position = map(int, after.split() or (0, 0))
+        items = list[State]()
+        size = 0
+        for partition in stream.partitions[first:]:
+            erased = partition.erasures
+            unlisted = erased.forgotten - len(erased.earlier) // EARLIER_OFFSET.size
+            for start in range(
+                position,
+                max(map(len, (erased.earlier, erased.whole_keys, erased.inherited))),
+                HISTORY_PIECE_BYTES,
+            ):
+                if size >= PAGE_BYTES:
+                    return StreamStateExportPage(items, b"%d %d" % (partition.id, start))
+                piece = backup_pb2.ErasureHistory(
+                    first=unlisted + start // EARLIER_OFFSET.size,
+                    offsets=erased.earlier[start : start + HISTORY_PIECE_BYTES],
+                    keys=erased.whole_keys[start : start + HISTORY_PIECE_BYTES],
+                    inherited=erased.inherited[start : start + HISTORY_PIECE_BYTES],
+                )
+                name = str(start // HISTORY_PIECE_BYTES)
+                items.append(State(partition=partition.id, name=name, erasure_history=piece))
+                size += piece.ByteSize()
+            position = 0
+        return StreamStateExportPage(items)
+
+    def limit(self, item: State, end: int) -> None:
+        keys = WHOLE_KEY.iter_unpack(item.erasure_history.keys)
+        item.erasure_history.keys = b"".join(WHOLE_KEY.pack(*key) for key in keys if key[0] < end)
+
+    def clear(self, item: State) -> bool:
+        return False
+
+    async def write(
+        self, stores: ConsumerStateStoreSet, stream: StreamRecord, items: Sequence[State]
+    ) -> None:
+        for item in items:
+            await stores.erase_keys(stream, item.partition, item.erasure_history.keys)
+
+
+def erased_since(items: Iterable[State], count: int) -> tuple[list[int], bool]:
+    """Return the offsets of the erasures that came after the first `count`, in their order.
+
+    `items` is the state of one partition. The second result is false if an older server has forgotten some.
+    """
+    numbered = dict[int, int]()
+    end = 0
+    for item in items:
+        piece = item.erasure_history
+        numbered.update(
+            enumerate((each for (each,) in EARLIER_OFFSET.iter_unpack(piece.offsets)), piece.first)
+        )
+        numbered.update(enumerate(item.erasures.offsets, item.erasures.forgotten))
+        end = max(end, item.erasures.forgotten + len(item.erasures.offsets))
+    # The history is read after the list, and may already have later erasures.
+    offsets = [numbered[number] for number in range(count, end) if number in numbered]
+    return offsets, len(offsets) >= end - count
+
+
 KINDS: Mapping[str, StreamStateHandler] = {
-    kind.name: kind for kind in (CursorStateHandler(), QueueStateHandler(), ErasureStateHandler())
+    kind.name: kind
+    for kind in (CursorStateHandler(), QueueStateHandler(), ErasureStateHandler(), ErasureHistoryHandler())
 }
 """All kinds by name. Page tokens contain a kind's position in this mapping, so add new kinds at the end."""
 

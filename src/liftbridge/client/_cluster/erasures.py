@@ -6,7 +6,7 @@ Invariant: waiting for the replicas erases nothing more, and never touches a rec
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import anyio
 
@@ -41,6 +41,9 @@ class Erasure:
     """The servers that no longer have any of the messages on disk."""
     pending: tuple[PendingErasure, ...]
     """The replicas that have not finished erasing."""
+    recorded: bool = True
+    """Whether backups and mirrors will also erase messages that no replica had any more. For a key, that
+    needs a finished upgrade to 0.9.0."""
 
     @property
     def complete(self) -> bool:
@@ -91,7 +94,7 @@ class ClusterErasureMixin(ClusterMixinBase):
     async def erase_key(
         self, stream: str, key: bytes, *, wait: float = 60.0, timeout: float | None = None
     ) -> list[Erasure]:
-        """Erase all messages that a key has had so far, including superseded and expired ones.
+        """Erase all messages that a key has had so far, including superseded, expired and purged ones.
 
         Returns a result for each partition that can have the key. Call this method again until all are
         complete. Subscribers are not told, so publish a tombstone first if they keep the key's value.
@@ -123,7 +126,10 @@ class ClusterErasureMixin(ClusterMixinBase):
                 raise UnsupportedError.of(Reason.UNIMPLEMENTED, text) from error
             if not response.next_partition:
                 return [
-                    await self._wait_erased(stream, each.offsets, each, deadline, timeout)
+                    replace(
+                        await self._wait_erased(stream, each.offsets, each, deadline, timeout),
+                        recorded=each.key_recorded,
+                    )
                     for each in responses
                 ]
             request.stream_id = response.stream_id

@@ -25,7 +25,7 @@ stops waiting for a copy, and one that returns with them removes them, so that a
 Invariants:
 - A partition remembers at least its latest `KEPT` erasures, and never more than `MAX_REMEMBERED`.
 - An erasure is forgotten only if all current replicas have confirmed it.
-- `earlier` and `whole_keys` only grow, by 8 bytes for an offset and 32 for a key.
+- `earlier`, `whole_keys` and `inherited` only grow, by 8, 32 and 16 bytes for each entry.
 - `end` is above every offset up to which a key is erased, so no new message is taken for an erased one.
 - A repeated operation changes nothing.
 """
@@ -56,6 +56,8 @@ ERASED_KEY = struct.Struct("<qQQ")
 # offset is -1 if the partition never had the key, which a predecessor of the stream may have had.
 WHOLE_KEY = struct.Struct("<qQQq")
 EARLIER_OFFSET = struct.Struct("<q")
+# The offset and the timestamp of a restored message, by which the backups of its original recognize it.
+INHERITED = struct.Struct("<qq")
 
 
 def erased_keys(erasures: ErasedOffsetList) -> list[tuple[int, ...]]:
@@ -162,7 +164,11 @@ def _with_offsets(partition: PartitionRecord, operation: EraseMessagesOperation)
     )
     if not (operation.keeps_earlier or before.earlier):
         return after
-    after = replace(after, earlier=before.earlier + b"".join(map(EARLIER_OFFSET.pack, dropped)))
+    after = replace(
+        after,
+        earlier=before.earlier + b"".join(map(EARLIER_OFFSET.pack, dropped)),
+        inherited=before.inherited + (operation.inherited if operation.keeps_earlier else b""),
+    )
     return _with_whole_keys(after, ((*ERASED_KEY.unpack(key), 0) for key in keys_at(before.keys, dropped)))
 
 

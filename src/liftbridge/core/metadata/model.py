@@ -74,6 +74,7 @@ class ErasedOffsetList:
         keys: an `ERASED_KEY` for each message in `offsets` with which the older ones of its key are erased.
         earlier: an `EARLIER_OFFSET` for each of the latest forgotten erasures. Older servers kept none.
         whole_keys: a `WHOLE_KEY` for each erased key that does not depend on `offsets`, the oldest first.
+        inherited: an `INHERITED` for each erased message that is older than its stream.
     """
 
     offsets: tuple[int, ...] = ()
@@ -84,6 +85,7 @@ class ErasedOffsetList:
     keys: tuple[bytes, ...] = ()
     earlier: bytes = b""
     whole_keys: bytes = b""
+    inherited: bytes = b""
 
     @property
     def hides_messages(self) -> bool:

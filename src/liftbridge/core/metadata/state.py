@@ -651,6 +651,7 @@ def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
                 erased_keys=partition.erasures.keys,
                 erased_earlier=partition.erasures.earlier,
                 erased_whole_keys=partition.erasures.whole_keys,
+                erased_inherited=partition.erasures.inherited,
                 deletions=partition.deletions._asdict() if partition.deletions != NO_AGREEMENT else None,
                 gaps=encode_gaps(partition.gaps),
             )
@@ -734,6 +735,7 @@ def _erasures(partition: internal_pb2.PartitionState) -> ErasedOffsetList:
         tuple(partition.erased_keys),
         partition.erased_earlier,
         partition.erased_whole_keys,
+        partition.erased_inherited,
     )
 
 

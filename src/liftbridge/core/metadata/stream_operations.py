@@ -129,7 +129,7 @@ class EraseMessagesOperation:
     Attributes:
         leader_epoch: the epoch of the leader that verified that the offsets are committed.
         confirmed: the number of the partition's erasures that all brokers in `confirmed_by` have completed.
-        ids, keys, whole_keys: as in `ErasedOffsetList`. With `whole_keys`, there may be no offsets.
+        ids, keys, whole_keys, inherited: as in `ErasedOffsetList`. With `whole_keys`, no offset is needed.
         keeps_earlier: whether the partition keeps the erasures that leave its list, from now on.
     """
 
@@ -144,6 +144,7 @@ class EraseMessagesOperation:
     keys: tuple[bytes, ...] = ()
     whole_keys: bytes = b""
     keeps_earlier: bool = False
+    inherited: bytes = b""
 
     def encode(self) -> bytes:
         body = internal_pb2.EraseMessages(
@@ -158,6 +159,7 @@ class EraseMessagesOperation:
             keys=self.keys,
             whole_keys=self.whole_keys,
             keeps_earlier=self.keeps_earlier,
+            inherited=self.inherited,
         )
         return envelope(internal_pb2.ERASE_MESSAGES, body)
 
@@ -310,6 +312,7 @@ def _decode_erase(body: bytes) -> EraseMessagesOperation:
         keys=tuple(message.keys),
         whole_keys=message.whole_keys,
         keeps_earlier=message.keeps_earlier,
+        inherited=message.inherited,
     )
 
 

@@ -7,13 +7,15 @@ Tests: tests/system/server/test_server_erasures.py, tests/virtual/test_virtual_d
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 
 from liftbridge._log import RecordFilter, hashes_of_key
 from liftbridge.broker.partitions.reading.decoding import messages_in
-from liftbridge.core.metadata.erasures import ERASED_KEY
+from liftbridge.core.metadata.erasures import ERASED_KEY, INHERITED
+from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.placeholders import is_placeholder
-from liftbridge.log import Log
+from liftbridge.log import CorruptBatchError, Log
 from liftbridge.log.search import FilteredLogReader
 from liftbridge.proto import api_pb2
 
@@ -21,6 +23,12 @@ from liftbridge.proto import api_pb2
 def erased_key(key: bytes, last_offset: int) -> bytes:
     """Return the entry of the metadata that erases the messages of a key up to an offset."""
     return ERASED_KEY.pack(last_offset, *hashes_of_key(key))
+
+
+def removed_end(log: Log, metadata: PartitionRecord) -> int:
+    """Return the offset from which on a log has every message that the partition has had. Does not block."""
+    lost = (end for _, end in (*log.holes, *metadata.erasures.given_up))
+    return max(log.start_offset, log.compacted_end, metadata.purged, metadata.deletions.clean, *lost)
 
 
 def stored_messages(
@@ -36,6 +44,20 @@ def stored_messages(
     while offset >= max(floor, log.start_offset):
         frames, offset = search.read(log.reader, offset, floor, b"", reverse=True)
         yield from messages_in(frames)
+
+
+def inherited_messages(log: Log, offsets: Iterable[int], created: int) -> bytes:
+    """Return an `INHERITED` for each readable message at these offsets that is older than `created`."""
+    anything = RecordFilter()
+    anything.keep_placeholders()
+    entries: list[bytes] = []
+    for offset in (each for each in offsets if log.start_offset <= each < log.next_offset):
+        with suppress(CorruptBatchError):
+            for message in messages_in(log.reader.read_frames(offset, offset + 1, b"", only=anything)[0]):
+                if message.timestamp >= created:
+                    return b"".join(entries)  # the offsets ascend, so all further messages are newer too
+                entries.append(INHERITED.pack(offset, message.timestamp))
+    return b"".join(entries)
 
 
 def emptied_keys(log: Log, offsets: Collection[int], committed: int) -> dict[bytes, int]:

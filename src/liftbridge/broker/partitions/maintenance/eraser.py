@@ -1,7 +1,7 @@
 """Removes erased messages from the files of the replicas on this server.
 
-The metadata names the erased offsets (`core/metadata/erasures.py`), and each log hides them at once. The
-eraser then removes these messages from the segment files. It does not trust any state from before a restart,
+The metadata names the erased offsets and keys (`core/metadata/erasures.py`), and each log hides them at once.
+The eraser then removes these messages from the files. It does not trust any state from before a restart,
 but checks all listed offsets again whenever a log is opened, truncated or repaired. It therefore does not
 matter when a crash happened, or from which replica a log got its messages.
 
@@ -37,6 +37,7 @@ from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.replication.replica import KEPT_ASIDE
 from liftbridge.broker.time_slices import in_slices
+from liftbridge.core.metadata.erasures import WHOLE_KEY
 from liftbridge.core.metadata.model import ErasedOffsetList
 from liftbridge.log import (
     CleaningStoppedError,
@@ -67,6 +68,8 @@ class _ErasureProgress:
 
     Attributes:
         gone: the erased offsets that are known to be absent from all files.
+        keys_gone: the same for `whole_keys`, as the length of that list, which only grows.
+        keys_end: the offset that the log must reach before those keys can be gone.
         given_up: the ranges that the cluster has given up and that are absent too.
         confirmed: the number of completed erasures recorded in the log's directory. None until it is read.
         hindrance: why the last attempt failed, or "" if it succeeded.
@@ -77,6 +80,8 @@ class _ErasureProgress:
     log: Log
     replacements: int
     gone: set[int] = field(default_factory=set)
+    keys_gone: int = 0
+    keys_end: int = 0
     given_up: set[tuple[int, int]] = field(default_factory=set)
     confirmed: int | None = None
     hindrance: str = ""
@@ -106,7 +111,7 @@ class LogEraser:
     def add(self, partition: PartitionReplica) -> None:
         """Start applying the erasures that the metadata lists for a partition, until the
         partition is closed."""
-        if partition.metadata.erasures.offsets or partition.metadata.erasures.given_up:
+        if partition.metadata.erasures.hides_messages or partition.metadata.erasures.given_up:
             self._partitions.setdefault(partition, None)
             self._wake.set()
 
@@ -131,7 +136,7 @@ class LogEraser:
         return 0 if progress is None else min(progress.confirmed or 0, _complete(partition, progress))
 
     def state(self, partition: PartitionReplica, offsets: Collection[int]) -> tuple[bool, str]:
-        """Return whether the offsets are gone from all files and, if not, the reason for any delay."""
+        """Return whether the offsets and all erased keys are gone from the files, and why that is delayed."""
         progress = self._progress(partition)
         erasures = partition.metadata.erasures
         if progress is None:
@@ -139,15 +144,16 @@ class LogEraser:
         if progress.confirmed is None or progress.confirmed < erasures.forgotten:
             return False, progress.hindrance
         left = set(offsets).intersection(erasures.offsets) - progress.gone
-        if left and min(left) >= progress.log.next_offset:
+        if not left and progress.keys_gone == len(erasures.whole_keys):
+            return True, ""
+        if min(left, default=progress.keys_end - 1) >= progress.log.next_offset:
             return False, "it has not copied the leader's log up to the erased offsets yet"
-        return not left, progress.hindrance if left and progress.attempted == erasures else ""
+        return False, progress.hindrance if progress.attempted == erasures else ""
 
     def is_pending(self, partition: PartitionReplica) -> bool:
         """Whether the files of a partition may still contain erased messages."""
-        offsets = partition.metadata.erasures.offsets
-        progress = self._progress(partition)
-        return bool(offsets) and (progress is None or not progress.gone.issuperset(offsets))
+        erasures = partition.metadata.erasures
+        return erasures.hides_messages and not _has_removed(self._progress(partition), erasures)
 
     async def wait_changed(self) -> None:
         """Wait until an erasure attempt ends, or at most POLL_INTERVAL. The caller then checks `state`
@@ -248,9 +254,16 @@ class LogEraser:
                 return OLD_COPY
             logger.error("%s: %s; no other replica is in sync, so erase them again", partition, OLD_COPY)
         progress.gone.intersection_update(erasures.offsets)
-        if left := [each for each in erasures.offsets if each not in progress.gone]:
+        if not _has_removed(progress, erasures):
+            left = [each for each in erasures.offsets if each not in progress.gone]
+            progress.keys_end = 1 + max(
+                (key[0] for key in WHOLE_KEY.iter_unpack(erasures.whole_keys)), default=-1
+            )
+            has_reached_keys = progress.keys_end <= log.next_offset
             done = await trio.to_thread.run_sync(partial(log.maintenance.erase, left, self._throttle))
             progress.gone.update(done.gone)
+            if has_reached_keys and not done.has_damaged_keys:
+                progress.keys_gone = len(erasures.whole_keys)
             if done.removed:
                 logger.info("%s: %d erased messages are removed from its files", partition, len(done.removed))
             if done.damaged and not partition.closing:
@@ -278,6 +291,15 @@ class LogEraser:
             progress.given_up.add(offsets)  # a repair starts a new `_ErasureProgress`
 
 
+def _has_removed(progress: _ErasureProgress | None, erasures: ErasedOffsetList) -> bool:
+    """Return whether the files of a log are known to have none of these messages."""
+    return (
+        progress is not None
+        and progress.gone.issuperset(erasures.offsets)
+        and progress.keys_gone == len(erasures.whole_keys)
+    )
+
+
 def _reached_given_up(partition: PartitionReplica, progress: _ErasureProgress) -> list[tuple[int, int]]:
     """Return the ranges that are given up and may be in the log. It would copy later ones from its leader."""
     ranges = partition.metadata.erasures.given_up
@@ -302,6 +324,8 @@ def _is_due(partition: PartitionReplica, progress: _ErasureProgress) -> bool:
     if progress.hindrance:
         return progress.not_before <= trio.current_time()
     if _reached_given_up(partition, progress):
+        return True
+    if progress.keys_gone < len(erasures.whole_keys) and progress.keys_end <= progress.log.next_offset:
         return True
     if progress.confirmed == erasures.count and len(progress.gone) == len(erasures.offsets):
         return False

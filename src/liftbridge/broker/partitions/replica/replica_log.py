@@ -40,7 +40,7 @@ from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.broker.time_slices import BurstLogger
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.deletions import may_have_missed
-from liftbridge.core.metadata.erasures import ERASED_ID, ERASED_KEY
+from liftbridge.core.metadata.erasures import ERASED_ID, erased_keys
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.replication.verdict import (
     LogCondition,
@@ -357,10 +357,8 @@ class ReplicaLog(ReplicaProgress):
         if log is None:
             self.removal_due_ns = 0
             return
-        log.hide(
-            tuple(sorted(erasures.offsets)), self.metadata.purged, [*map(ERASED_KEY.unpack, erasures.keys)]
-        )
-        if erasures.offsets:
+        log.hide(tuple(sorted(erasures.offsets)), self.metadata.purged, erased_keys(erasures))
+        if erasures.hides_messages:
             ids = sorted(map(ERASED_ID.unpack, erasures.ids))
             log.deduplication.set_erased(
                 erased_id for erased_id in ids if erased_id[0] >= self.metadata.purged
