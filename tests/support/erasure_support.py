@@ -6,8 +6,10 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+import trio
 from harness import Server, run_command
 
+from liftbridge import client as lc
 from liftbridge._log import BatchCodec
 from liftbridge.log.encryption_keys import MasterKeyring, key_of
 from liftbridge.log.layout import BATCH_MAGIC, HEADER_BLOCK, parse_batch_header, parse_header_block
@@ -64,3 +66,18 @@ def _opened(path: Path, content: bytes) -> list[bytes]:
             bodies.append(codec.decode(content[at + 80 : at + header.length], **fields))
         at += header.length
     return bodies
+
+
+def back_up_here(server: Server, url: str, *streams: str, keep: int | None = None) -> None:
+    """Make a backup to a bucket in this process, which saves the start of a command."""
+    from liftbridge.backup.objects.pruning import KeepPolicy
+    from liftbridge.backup.objects.upload import back_up
+    from liftbridge.cli.common.output import TerminalReporter
+
+    async def run() -> None:
+        async with lc.connect(server.address) as client:
+            policy = None if keep is None else KeepPolicy(keep)
+            reporter = TerminalReporter(lambda _: None)
+            await back_up(url, client, streams, reporter, full=False, keep=policy, deletions=True)
+
+    trio.run(run)

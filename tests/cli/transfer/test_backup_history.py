@@ -223,19 +223,6 @@ def test_reads_say_what_else_the_history_has_or_lacks(shared, client, url, caplo
     assert "is compacted, so its history lacks" in caplog.text
 
 
-def test_key_that_only_the_history_has_can_be_erased(shared, client, url):
-    archive = Archive(shared, client, url, segmentMaxBytes=nullable(1))  # so that a purge deletes files
-    midnights = archive.days(3)
-    assert (
-        "publish a message with it" in cli(shared, "stream", "erase-key", archive.name, "day0", "--yes").err
-    )
-    publish(archive.stubs, archive.name, b"", key=b"day0")
-    cli(shared, "stream", "erase-key", archive.name, "day0", "--yes")
-    archive.cluster.delete_message(archive.name, [3])
-    archive.back_up()
-    assert archive.read(midnights[0]) == (of_day(1, 2)[1:], [])
-
-
 def test_erasures_of_later_backups_apply_to_the_whole_history(shared, s3, archive):
     name, stubs, cluster = archive.name, archive.stubs, archive.cluster
     begin = time.time_ns()
@@ -258,21 +245,6 @@ def test_erasures_of_later_backups_apply_to_the_whole_history(shared, s3, archiv
     copy = fresh()
     assert "erased" not in cli(shared, "restore", archive.url, "--as", copy, "--from", at(begin)).err
     assert [each.value for each in read_all(stubs, copy)] == [b"stays"]
-
-
-def test_erasures_that_no_backup_lists_are_left_out_or_reported(archive, caplog):
-    name, cluster = archive.name, archive.cluster
-    begin = time.time_ns()
-    publish_many(archive.stubs, name, [b"purged", *[b"private"] * 2100, b"kept"])
-    end = time.time_ns()
-    archive.back_up()
-    for first in range(1, 2101, 700):
-        cluster.delete_message(name, range(first, first + 700))
-    cluster.purge_stream(name, before_offset=1)
-    for _ in range(2):
-        archive.back_up()
-    assert archive.read(begin, end) == ([b"purged", b"kept"], [])
-    assert "erased messages may appear before offset 1" in caplog.text
 
 
 def test_recreated_and_deleted_streams_have_histories_of_their_own(shared, archive):

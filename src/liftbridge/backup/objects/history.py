@@ -1,14 +1,13 @@
 """Merges the manifests of successive backups into one, which has the messages of a period.
 
 Each offset is taken from the oldest backup that has it, because retention, purges and compaction only remove
-messages. A later backup replaces what it can still read if the partition has lost its newest messages, if it
-cannot list all erasures, or if an older object is missing from the storage. Settings and consumer state come
-from the last complete backup before the end of the period. This module does no I/O.
+messages. A later backup replaces what it can still read if the partition has lost its newest messages, or if
+an older object is missing from the storage. Settings and consumer state come from the last complete backup
+before the end of the period. The objects may have erased messages (`erasures.py`). This module does no I/O.
 
 Invariants:
 - A stream's history holds backups of only one stream of that name: the last one created before the end.
 - The last offsets of a partition's objects ascend. Objects may overlap, and a reader skips what it has had.
-- An erasure that any added backup lists applies to all messages, including those of much older backups.
 - A partition takes messages from later backups until its marks prove that it has reached the end of the
   period. The times of backups choose only the settings and the consumer state.
 - The inventories list all offsets that no backup has read. `protocol/coverage.py` turns them into periods.
@@ -25,7 +24,6 @@ from operator import attrgetter
 
 from liftbridge.backup.file_inventory import recorded_inventories
 from liftbridge.backup.objects.manifest import BackupManifest
-from liftbridge.core.metadata.erasures import KEPT, keys_at
 from liftbridge.core.offset_ranges import without
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.coverage import (
@@ -45,44 +43,6 @@ IsStored = Callable[[backup_pb2.StoredObject], bool]
 """Tells whether an object exists in the storage."""
 
 
-class _ErasureHistory:
-    """The erasures of a partition. They are counted, and each backup lists the latest ones."""
-
-    def __init__(self, count: int) -> None:
-        self.offsets: set[int] = set()
-        self.keys: set[bytes] = set()
-        self.latest = backup_pb2.Erasures()
-        self.has_unlisted = False
-        self._listed = count  # the number of erasures up to which the lists were followed
-        self._applied = count  # the number of erasures at the last backup that could read the partition
-        self._has_skipped = False  # whether some were in no list since that backup
-
-    def continues_with(self, listed: backup_pb2.Erasures, count: int) -> bool:
-        """Return whether a list has all further erasures of a partition that has had `count` of them."""
-        end = max(self._listed, listed.forgotten + len(listed.offsets))
-        is_complete = count == self._applied or count <= end
-        return is_complete and listed.forgotten <= self._listed and not self._has_skipped
-
-    def add(self, listed: backup_pb2.Erasures, count: int | None) -> bool:
-        """Add the list of a backup. `count` is None if the backup could not read the partition.
-
-        Returns whether this backup's objects must replace the older ones, because only they omit all erased
-        messages.
-        """
-        replaces = count is not None and not self.continues_with(listed, count)
-        self._has_skipped |= listed.forgotten > self._listed
-        self.has_unlisted |= self._has_skipped
-        self._listed = max(self._listed, listed.forgotten + len(listed.offsets))
-        self.offsets.update(listed.offsets)
-        self.keys.update(keys_at(listed.keys, listed.offsets))
-        if listed.offsets:
-            self.latest = listed
-        if count is not None:
-            self._applied = count
-            self._has_skipped = False
-        return replaces
-
-
 class _PartitionHistory:
     """The objects of one partition in all backups so far.
 
@@ -90,7 +50,6 @@ class _PartitionHistory:
         stored: the merged entry. Its `next_offset` is -1 until a backup could read the partition.
         end: the offset up to which backups have read the partition.
         is_current: whether the last backup that was added could read all of it.
-        replaced_from: the lowest offset from which on no message with an unlisted erasure is left.
     """
 
     def __init__(self, first: backup_pb2.StoredPartition, is_stored: IsStored) -> None:
@@ -102,10 +61,8 @@ class _PartitionHistory:
             truncations=first.truncations,
             missed_deletions=first.missed_deletions,
         )
-        self.erasures = _ErasureHistory(first.erasures)
         self.end = 0
         self.is_current = False
-        self.replaced_from = 0
         self._is_stored = is_stored
         self._lost: list[range] = []  # the offsets of objects that the storage lacks
         self._missing: list[MissingOffsets] = []  # offsets that were removed before a backup read them
@@ -138,29 +95,16 @@ class _PartitionHistory:
         return (new.truncations, new.missed_deletions) != (stored.truncations, stored.missed_deletions)
 
     def add(
-        self,
-        manifest: BackupManifest,
-        new: backup_pb2.StoredPartition,
-        erased: backup_pb2.Erasures,
-        recorded: Inventory | None,
-        *,
-        only_erasures: bool,
+        self, manifest: BackupManifest, new: backup_pb2.StoredPartition, recorded: Inventory | None
     ) -> None:
         """Add the partition's entry in the next backup, and the inventory that this has `recorded`."""
         stored = self.stored
-        replaces = self.erasures.add(erased, new.erasures if new.next_offset >= 0 else None)
-        if replaces:
-            self.replaced_from = new.first_offset
-        if only_erasures and not (replaces and new.first_offset < self.end):
-            return
         if new.missed_deletions != stored.missed_deletions and stored.objects:
             after = stored.objects[0].first_time - 1
             self._record_replaced(ReplacedMessages(Cause.MISSED_DELETIONS, after, manifest.summary.created))
             self._end_before(0)
         elif new.truncations != stored.truncations:
             self._truncate(new, new.objects[0].first_offset if new.objects else manifest.end_of(new))
-        elif replaces:
-            self._end_before(new.first_offset)
         elif lost := [offsets for offsets in self._lost if offsets.stop > new.first_offset]:
             self._end_before(max(lost[0].start, new.first_offset))
         stored.truncations = new.truncations
@@ -286,16 +230,14 @@ class _StreamHistory:
         return stream is not None and stream.created == self.created and not is_deleted
 
     def add(self, manifest: BackupManifest, is_stored: IsStored, until: int | None = None) -> None:
-        """Add a backup. With `until`, partitions that are complete up to that time take only its erasures."""
-        erased = _erasures_in(manifest, self.name)
+        """Add a backup. With `until`, partitions that are complete up to that time ignore it."""
         recorded = recorded_inventories(manifest.streams[self.name])
         for number, new in manifest.partitions.get(self.name, {}).items():
             if number not in self.partitions and until is None:
                 self.partitions[number] = _PartitionHistory(new, is_stored)
-            if (partition := self.partitions.get(number)) is not None:
-                listed = erased.get(number, backup_pb2.Erasures())
-                only_erasures = until is not None and not partition.needs(new, until)
-                partition.add(manifest, new, listed, recorded.get(number), only_erasures=only_erasures)
+            partition = self.partitions.get(number)
+            if partition is not None and (until is None or partition.needs(new, until)):
+                partition.add(manifest, new, recorded.get(number))
 
     def has_all_messages_with(self, manifest: BackupManifest, until: int) -> bool:
         """Return whether the backups before a later one have no message up to a time that this one lacks."""
@@ -304,20 +246,6 @@ class _StreamHistory:
         entries = manifest.partitions.get(self.name, {})
         return all(
             partition.has_reached(until) or (number in entries and partition.is_unchanged_in(entries[number]))
-            for number, partition in self.partitions.items()
-        )
-
-    def has_all_erasures_with(self, manifest: BackupManifest) -> bool:
-        if not self.is_in(manifest):
-            return self.has_ended
-        erased = _erasures_in(manifest, self.name)
-        entries = manifest.partitions.get(self.name, {})
-        return all(
-            number in entries
-            and entries[number].next_offset >= 0
-            and partition.erasures.continues_with(
-                erased.get(number, backup_pb2.Erasures()), entries[number].erasures
-            )
             for number, partition in self.partitions.items()
         )
 
@@ -332,13 +260,6 @@ class _StreamHistory:
         merged.gaps += [gap for gap in self.source.gaps if gap.stream == name]
         for number, partition in sorted(self.partitions.items()):
             merged.partitions[name][number] = partition.stored
-            erasures = partition.erasures
-            if erasures.offsets:
-                merged.erased[name, number] = backup_pb2.Erasures(
-                    offsets=sorted(erasures.offsets), keys=erasures.keys
-                )
-                item = backup_pb2.State(partition=number, erasures=erasures.latest)
-                merged.state[name].append(backup_pb2.Block(states={"stream": name, "items": [item]}))
 
 
 class BackupHistory:
@@ -399,15 +320,11 @@ class BackupHistory:
         return parent is not None and parent.source is manifest
 
     def may_skip_to(self, manifest: BackupManifest) -> bool:
-        """Return whether the backups before a later one add neither messages of the period nor erasures."""
-        return all(
-            stream.has_all_erasures_with(manifest)
-            and stream.has_all_messages_with(manifest, self._period.until)
-            for stream in self._requested()
-        )
+        """Return whether the backups before a later one add no messages of the period."""
+        return all(stream.has_all_messages_with(manifest, self._period.until) for stream in self._requested())
 
     def add_later(self, manifest: BackupManifest) -> None:
-        """Add the erasures of a later backup, and messages of the period that earlier ones could not read."""
+        """Add those messages of the period from a later backup that earlier ones could not read."""
         for stream in self._requested():
             stream.has_ended = not stream.is_in(manifest)
             if not stream.has_ended:
@@ -447,20 +364,6 @@ class BackupHistory:
                     f"stream {stream.name!r} is compacted, so its history lacks the values that compaction "
                     "has removed before a backup read them"
                 )
-            for number, partition in stream.partitions.items():
-                objects = objects_in(partition.stored.objects, self._period)
-                if not objects or not partition.erasures.has_unlisted:
-                    continue
-                if max(objects[0].first_offset, partition.stored.first_offset) < partition.replaced_from:
-                    yield (
-                        f"partition {number} of stream {stream.name!r} had more than {KEPT} erasures between "
-                        f"two backups, so erased messages may appear before offset {partition.replaced_from}"
-                    )
-
-
-def _erasures_in(manifest: BackupManifest, name: str) -> dict[int, backup_pb2.Erasures]:
-    items = (item for block in manifest.state.get(name, ()) for item in block.states.items)
-    return {item.partition: item.erasures for item in items if item.HasField("erasures")}
 
 
 def is_or_follows(name: str, streams: Collection[str]) -> bool:

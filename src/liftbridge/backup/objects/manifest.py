@@ -79,8 +79,7 @@ class BackupManifest:
     """The description of one backup: everything except its messages.
 
     Attributes:
-        erased: the sorted erased offsets and the erased keys, by stream and partition. The objects may still
-            contain them, and readers skip them. Only merged manifests have this field; it is never stored.
+        erased: the erasures that this and all earlier backups have recorded (`erasures.py`).
     """
 
     summary: backup_pb2.Summary = field(default_factory=backup_pb2.Summary)
@@ -89,7 +88,7 @@ class BackupManifest:
     state: dict[str, list[backup_pb2.Block]] = field(default_factory=dict)
     partitions: dict[str, dict[int, backup_pb2.StoredPartition]] = field(default_factory=dict)
     gaps: list[backup_pb2.Gap] = field(default_factory=list)
-    erased: dict[tuple[str, int], backup_pb2.Erasures] = field(default_factory=dict)
+    erased: list[backup_pb2.ErasedInStream] = field(default_factory=list)
 
     @classmethod
     def load(cls, store: ObjectStore, number: int) -> BackupManifest:
@@ -113,6 +112,8 @@ class BackupManifest:
         elif kind == "stored_partition":
             stored = block.stored_partition
             self.partitions.setdefault(stored.stream, {})[stored.partition] = stored
+        elif kind == "erased":
+            self.erased.append(block.erased)
         elif kind == "end":
             self.gaps = list(block.end.gaps)
 
@@ -150,6 +151,8 @@ class BackupManifest:
             yield from self.beginning()
             for partition in self.all_partitions():
                 yield backup_pb2.Block(stored_partition=partition)
+            for erased in self.erased:
+                yield backup_pb2.Block(erased=erased)
 
         return _encoded(_MANIFEST_MAGIC, blocks(), backup_pb2.End(gaps=self.gaps))
 

@@ -6,9 +6,10 @@
 | no | yes | from the last complete one before the end to the first after it, and later ones as needed |
 | yes | any | also all others back to the last complete one before the start |
 
-Later backups supply erasures, and messages of the period that were committed or mirrored late.
+Later backups supply messages of the period that were committed or mirrored late.
 
-`history.py` merges their manifests. An address with a number names the only backup to read.
+`history.py` merges their manifests. An address with a number names the only backup to read. Whichever are
+read, the erasures of all backups apply (`erasures.py`).
 
 Invariants:
 - Each object is checked against its manifest before one of its messages is used.
@@ -25,8 +26,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import cached_property
 from typing import NamedTuple, TypeVar
 
-from liftbridge._log import ErasedKeys
 from liftbridge.backup.file_format import BackupFileError
+from liftbridge.backup.objects.erasures import BucketErasures
 from liftbridge.backup.objects.history import BackupHistory, is_or_follows, objects_in
 from liftbridge.backup.objects.leases import StorageLease
 from liftbridge.backup.objects.manifest import (
@@ -46,7 +47,7 @@ from liftbridge.backup.objects.store import (
 )
 from liftbridge.backup.reporting import BackupError, BackupFailureKind
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of
-from liftbridge.core.metadata.erasures import ERASED_KEY
+from liftbridge.core.metadata.erasures import KEPT
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.coverage import Inventory, Period, UncoveredPeriod, find_uncovered
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
@@ -64,7 +65,7 @@ class _ChosenBackups(NamedTuple):
     Attributes:
         older: those that add older messages. One that cannot be read is left out.
         required: those that describe the end of the period.
-        later: those that may list erasures of its messages, or have some that arrived late.
+        later: those that may have messages of the period that arrived late.
     """
 
     older: Sequence[int]
@@ -83,6 +84,7 @@ class ObjectBackupReader:
         self.store = ObjectStore(self._address)
         self._tell = tell
         self._lease: StorageLease | None = None
+        self._erasures: BucketErasures | None = None  # `manifest` loads them
 
     def close(self) -> None:
         if self._lease is not None:
@@ -120,7 +122,10 @@ class ObjectBackupReader:
         if leased:
             self._take_lease(numbers_in_period[0])
         if period == Period():
-            return self._load(chosen.required[0]), []
+            only = self._load(chosen.required[0])
+            self._erasures = BucketErasures.load(self.store, self._tell, only, chosen.required[0])
+            self._warn_of_unknown_erasures(self._erasures, only, streams, period)
+            return only, []
 
         def load(number: int) -> BackupManifest | None:
             is_required = number in chosen.required
@@ -133,12 +138,28 @@ class ObjectBackupReader:
         for text in history.warnings():
             self._tell(text)
         merged = history.merged()
+        self._erasures = BucketErasures.load(self.store, self._tell, BackupManifest(), numbers_in_period[0])
+        self._warn_of_unknown_erasures(self._erasures, merged, streams, period)
         if not merged.streams and period.has_end:
             text = f"no backup has a stream as old as {time_as_text(period.until)}; choose a later time"
             raise BackupError(text, BackupFailureKind.NOT_FOUND)
         if not period.has_end:
             self._tell(f"the backups end at {time_as_text(merged.summary.created)}")
         return merged, list(history.inventories())
+
+    def _warn_of_unknown_erasures(
+        self, erasures: BucketErasures, manifest: BackupManifest, streams: Collection[str], period: Period
+    ) -> None:
+        for each in manifest.all_partitions():
+            end = erasures.unknown_below(manifest.streams[each.stream], each.partition)
+            if end <= each.first_offset or (streams and not is_or_follows(each.stream, streams)):
+                continue
+            if any(stored.first_offset < end for stored in objects_in(each.objects, period)):
+                self._tell(
+                    f"partition {each.partition} of stream {each.stream!r} had more than {KEPT} erasures "
+                    f"between two backups before the upgrade to 0.9, so erased messages may appear before "
+                    f"offset {end}; erase them again, and make a backup"
+                )
 
     def _choose(self, period: Period) -> _ChosenBackups:
         seen: list[int] = []
@@ -221,11 +242,14 @@ class ObjectBackupReader:
         for each in objects:
             if each.name not in self._listed:
                 raise self._lost(each)
+        assert self._erasures is not None
+        for name, description in manifest.streams.items():
+            manifest.state.setdefault(name, []).extend(self._erasures.state(description))
         yield from manifest.beginning()
         contents = prefetched(self._fetch, objects, PREFETCHED_OBJECTS)
         for partition, some in objects_by_partition:
             end = _end_of(partition, some, period)
-            for blocks in _trimmed(manifest, partition, some, contents):
+            for blocks in self._trimmed(manifest, partition, some, contents):
                 for block in blocks:
                     end.messages += len(block.messages.messages)
                     end.checksum = checksum_of(block.messages.messages, end.checksum)
@@ -241,7 +265,31 @@ class ObjectBackupReader:
         objects: Sequence[backup_pb2.StoredObject],
     ) -> Iterator[list[backup_pb2.Block]]:
         """Yield the blocks of each given object of a partition, limited to the messages in the backup."""
-        return _trimmed(manifest, partition, objects, prefetched(self._fetch, objects, PREFETCHED_OBJECTS))
+        return self._trimmed(
+            manifest, partition, objects, prefetched(self._fetch, objects, PREFETCHED_OBJECTS)
+        )
+
+    def _trimmed(
+        self,
+        manifest: BackupManifest,
+        partition: backup_pb2.StoredPartition,
+        objects: Sequence[backup_pb2.StoredObject],
+        contents: Iterator[list[backup_pb2.Block]],
+    ) -> Iterator[list[backup_pb2.Block]]:
+        """Yield the `contents` of `objects` without purged, erased or already yielded messages."""
+        assert self._erasures is not None, "the manifest is from this reader"
+        erased = self._erasures.filter(manifest.streams[partition.stream], partition)
+        first = partition.first_offset
+        for each in objects:
+            blocks = next(contents)
+            for messages in (block.messages.messages for block in blocks):
+                del messages[bisect_right(messages, each.last_offset, key=offset_of) :]
+                del messages[: bisect_left(messages, first, key=offset_of)]
+                if erased.may_concern(each):
+                    parse = api_pb2.Message.FromString
+                    messages[:] = [raw for raw in messages if not erased.is_erased(parse(raw))]
+            first = max(first, each.last_offset + 1)
+            yield [block for block in blocks if block.messages.messages]
 
     def _fetch(self, stored: backup_pb2.StoredObject) -> list[backup_pb2.Block]:
         try:
@@ -271,31 +319,3 @@ def _end_of(
             end.cut = True
             break
     return end
-
-
-def _trimmed(
-    manifest: BackupManifest,
-    partition: backup_pb2.StoredPartition,
-    objects: Sequence[backup_pb2.StoredObject],
-    contents: Iterator[list[backup_pb2.Block]],
-) -> Iterator[list[backup_pb2.Block]]:
-    """Yield the `contents` of `objects` without purged, erased or already yielded messages."""
-    erased = manifest.erased.get((partition.stream, partition.partition), backup_pb2.Erasures())
-    offsets = erased.offsets
-    first = partition.first_offset
-    keys = ErasedKeys(map(ERASED_KEY.unpack, erased.keys))
-    for each in objects:
-        blocks = next(contents)
-        gone = set(offsets[bisect_left(offsets, each.first_offset) : bisect_right(offsets, each.last_offset)])
-        for messages in (block.messages.messages for block in blocks):
-            del messages[bisect_right(messages, each.last_offset, key=offset_of) :]
-            del messages[: bisect_left(messages, first, key=offset_of)]
-            if gone or erased.keys:
-                parsed = zip(messages, map(api_pb2.Message.FromString, messages), strict=True)
-                messages[:] = [
-                    raw
-                    for raw, one in parsed
-                    if one.offset not in gone and not keys.covers(one.key, one.offset)
-                ]
-        first = max(first, each.last_offset + 1)
-        yield [block for block in blocks if block.messages.messages]

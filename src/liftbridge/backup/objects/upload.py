@@ -22,6 +22,7 @@ import trio
 from liftbridge import client as lc
 from liftbridge.backup.file_format import BackupFileError
 from liftbridge.backup.objects import manifest as manifests
+from liftbridge.backup.objects.erasures import BucketErasures
 from liftbridge.backup.objects.incremental import IncrementalBackup, ObjectUploader
 from liftbridge.backup.objects.leases import StorageLease
 from liftbridge.backup.objects.manifest import DATA, BackupManifest, backup_of, manifest_name
@@ -132,6 +133,7 @@ class BackupAttempt:
         summary = self.summary
         base = await _blocking(self._base)
         await self._check_base(base, names)
+        erasures = await _blocking(BucketErasures.load, store, self._reporter.note, base)
         listed = await _blocking(store.list, DATA)
         lost = sum(each.name not in listed for each in base.objects())
         if lost:
@@ -151,6 +153,7 @@ class BackupAttempt:
         self.missed = backup.missed.total()
         self.saved = backup.saved
         self._summarize(backup.manifest, complete=fault is None)
+        await _blocking(erasures.record_in, backup.manifest)
         await _blocking(self._commit, backup.manifest)
         # Interrupted attempts may have left objects under this backup's number or the previous one. Both
         # numbers now have a manifest, so any such object that neither manifest lists is garbage.
