@@ -14,7 +14,7 @@ from liftbridge.admin.command_line import CommandLine, Flags, flag, switch
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.groups import delete_group
 from liftbridge.admin.publishing import republish
-from liftbridge.admin.streams.key_erasure import erase_key
+from liftbridge.admin.streams.erasure import erase_key
 from liftbridge.admin.values import after_offset, subject_list
 from liftbridge.console import queue_actions as queues
 from liftbridge.console.arguments import OFFERED_SETTINGS, ActionArguments, setting, setting_flag

@@ -179,6 +179,7 @@ def test_command_tells_what_it_has_erased(server, api):
     done = command(server, "stream", "delete-message", name, 3)
     assert done.out == f"partition 0 of stream {name}: offset 3 erased on {broker}\n"
     (document,) = command(server, "stream", "delete-message", name, 3, 1, "-p", 0, "--json").documents
+    assert any("not reached: backup files" in note for note in document.pop("notes"))
     assert document == {
         "stream": name,
         "partition": 0,
@@ -187,6 +188,7 @@ def test_command_tells_what_it_has_erased(server, api):
         "empty": [3],
         "erased_on": [broker],
         "pending": [],
+        "recorded": True,
         "complete": True,
     }
     assert (

@@ -15,7 +15,6 @@ from functools import cache
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from liftbridge.admin.deferred import anyio, lc
-from liftbridge.protocol.names import DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 
 if TYPE_CHECKING:
     from liftbridge.client import PartitionContents, PartitionInfo, Problem, StreamDescription, StreamInfo
@@ -177,26 +176,6 @@ def problem_document(problem: Problem) -> dict[str, object]:
         "since": problem.since or None,
         "broker": problem.broker or None,
     }
-
-
-async def find_dead_letters(client: lc.Client, name: str, done: lc.Erasure) -> list[int] | None:
-    """Return the offsets of dead letters that hold copies of erased messages, or None if the search fails."""
-    dead = name + DEAD_LETTER_SUFFIX
-    jobs = {b"%d" % each for each in done.offsets}
-    headers = {f"{DEAD_LETTER_HEADER}Partition": b"%d" % done.partition, f"{DEAD_LETTER_HEADER}Offset": None}
-    if len(jobs) == 1:
-        headers[f"{DEAD_LETTER_HEADER}Offset"] = next(iter(jobs))
-    try:
-        if dead not in (await client.metadata([dead])).streams:
-            return []
-        async with client.subscribe(
-            dead, 0, start="earliest", stop="latest", headers=headers, resume=True, keep_paused=True
-        ) as letters:
-            return [
-                each.offset async for each in letters if each.headers[f"{DEAD_LETTER_HEADER}Offset"] in jobs
-            ]
-    except lc.LiftbridgeError:
-        return None  # the erasure itself has still succeeded
 
 
 async def describe_stream(client: lc.Client, name: str) -> StreamDescription | None:

@@ -12,13 +12,11 @@ from dataclasses import asdict
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
-from liftbridge.admin.streams.contents import find_dead_letters
-from liftbridge.admin.streams.key_erasure import erase_key
+from liftbridge.admin.streams.erasure import erase_key, erase_messages
 from liftbridge.admin.values import raw_bytes
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import integer
 from liftbridge.cli.common.session import add_connection, add_yes, run_confirmed
-from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.util.quantities import INT64_MAX
 
 _MAX_NAMED = 10
@@ -27,8 +25,8 @@ _MAX_NAMED = 10
 def add_delete_message(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `delete-message` that follow the name of the stream."""
     parser.epilog = (
-        "The erased offsets stay empty, also in mirrors and later backups. The command lists other copies "
-        "that it does not erase. If a replica has not erased the messages yet, the exit status is "
+        "The erased offsets stay empty, and their dead letters are erased too. The command lists the copies "
+        "that it cannot reach. If a replica has not erased the messages yet, the exit status is "
         f"{ExitStatus.UNHEALTHY.value}; repeat the command to check."
     )
     parser.add_argument(
@@ -55,11 +53,17 @@ def _ask_and_erase(options: argparse.Namespace) -> int:
 
 
 async def _erase(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
-    done = await client.cluster.delete_message(options.name, options.offset, partition=options.partition)
-    letters = await find_dead_letters(client, options.name, done)
+    report = await erase_messages(client, options.name, options.offset, options.partition)
+    (done,) = report.partitions
     if output.as_json:
         output.document(
-            {"stream": options.name, **asdict(done), "complete": done.complete, "dead_letters": letters}
+            {
+                "stream": options.name,
+                **asdict(done),
+                "complete": report.complete,
+                "dead_letters": report.letters.found,
+                "notes": report.notes,
+            }
         )
     else:
         if done.erased_on:
@@ -69,13 +73,13 @@ async def _erase(options: argparse.Namespace, client: lc.Client, output: Command
             )
         if done.empty:
             output.line(f"{_offsets_text(done.empty)} had no message any more")
-        _warn_of_remaining_copies(output, options.name, letters)
-    if not done.complete:
-        left = "; ".join(f"{each.broker} ({each.reason})" for each in done.pending)
+        for note in report.notes:
+            output.note(note)
+    if not report.complete:
         raise CommandError(
             f"nobody can read {_offsets_text(done.offsets)} any more, but these servers have not "
-            f"yet erased the data on disk: {left}. They will do so automatically; repeat the command to "
-            "check",
+            f"yet erased the data on disk: {report.pending}. They will do so automatically; repeat the "
+            "command to check",
             ExitStatus.UNHEALTHY,
         )
 
@@ -83,8 +87,9 @@ async def _erase(options: argparse.Namespace, client: lc.Client, output: Command
 def add_erase_key(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `erase-key` that follow the name of the stream."""
     parser.epilog = (
-        "This includes superseded and expired messages, in every partition. If a replica may still have one, "
-        f"the exit status is {ExitStatus.UNHEALTHY.value}; repeat the command until it succeeds."
+        "This includes superseded, expired and purged messages and dead letters, in every partition. If a "
+        f"replica may still have one, the exit status is {ExitStatus.UNHEALTHY.value}; repeat the command "
+        "until it succeeds."
     )
     parser.add_argument("key", help="the key of the messages")
     add_yes(parser)
@@ -104,37 +109,22 @@ async def _erase_key(options: argparse.Namespace, client: lc.Client, output: Com
         )
     report = await erase_key(client, options.name, raw_bytes(options.key))
     if output.as_json:
-        output.document({**asdict(report), "complete": report.complete})
+        output.document(
+            {
+                "stream": report.stream,
+                "partitions": list(map(asdict, report.partitions)),
+                "has_dead_letters": report.has_dead_letters,
+                "complete": report.complete,
+                "notes": report.notes,
+            }
+        )
     else:
         if report.complete:
             output.line(report.summary)
         for note in report.notes:
             output.note(note)
-        output.note("subscribers are not told, and keep what they have read")
-        _warn_of_remaining_copies(output, options.name, ())
     if not report.complete:
         raise CommandError(report.summary, ExitStatus.UNHEALTHY)
-
-
-def _warn_of_remaining_copies(output: CommandOutput, name: str, letters: Sequence[int] | None) -> None:
-    dead = plain(name + DEAD_LETTER_SUFFIX)
-    if letters is None:
-        output.note(f"stream {dead} may have dead letters that are copies, and could not be searched")
-    elif letters:
-        offsets = " ".join(map(str, letters))
-        output.note(
-            f"dead letters still have a copy: erase them with `liftbridge stream delete-message {dead} "
-            f"{offsets}`"
-        )
-    if name.endswith(DEAD_LETTER_SUFFIX):
-        output.note(
-            f"a dead letter is a copy of a job: erase the job in stream "
-            f"{plain(name.removesuffix(DEAD_LETTER_SUFFIX))} too"
-        )
-    output.note(
-        "older backups, and streams restored or copied before now, keep their copies; mirrors erase theirs "
-        "when they reach this cluster"
-    )
 
 
 def _offsets_text(offsets: Sequence[int]) -> str:
