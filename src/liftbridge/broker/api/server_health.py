@@ -110,6 +110,9 @@ class ClusterHealthCollector:
         found = []
         async for partition in in_slices(self._streams):
             problem = partition.worst_problem
+            if problem is not None and problem.cause is PartitionProblemCause.TOO_FEW_IN_SYNC:
+                # A hole in the leader's log may be what keeps the followers out of sync.
+                problem = partition.replica_log.problems.flaw
             if problem is not None and problem.cause not in _OF_METADATA:
                 works = problem.stores and problem.reads
                 failing = partition.metadata.leader == self._broker and not works

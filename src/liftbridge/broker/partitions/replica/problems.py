@@ -68,7 +68,7 @@ class PartitionProblems:
         )
 
     @property
-    def _flaw(self) -> PartitionHealthProblem | None:
+    def flaw(self) -> PartitionHealthProblem | None:
         """The most severe of the problems that affect only some messages."""
         problems = self._by_category
         return (
@@ -85,7 +85,7 @@ class PartitionProblems:
         own = self._by_category
         if not leads:
             conflict = own.get(PartitionProblemCategory.CONFLICT)
-            return conflict or own.get(PartitionProblemCategory.METADATA) or self._flaw
+            return conflict or own.get(PartitionProblemCategory.METADATA) or self.flaw
         space = None if self._space is None else self._space.problem
         return (
             own.get(PartitionProblemCategory.SUBSCRIPTION)
@@ -94,6 +94,6 @@ class PartitionProblems:
             or space
             or own.get(PartitionProblemCategory.METADATA)
             or own.get(PartitionProblemCategory.MIRROR)
-            or self._flaw
+            or self.flaw
             or own.get(PartitionProblemCategory.MIRROR_STATE)
         )
