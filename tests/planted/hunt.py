@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 from acked_messages import ACKED_MESSAGES
+from elections import ELECTIONS
 from follower_reads import FOLLOWER_READS
 from keyed_streams import KEYED_STREAMS
 from ordered_queues import ORDERED_QUEUES
@@ -32,6 +33,7 @@ BUGS = {
         *FOLLOWER_READS,
         *WRITE_AHEAD,
         *ACKED_MESSAGES,
+        *ELECTIONS,
     )
 }
 FOUND = 1  # the exit status of both pytest and the search

@@ -2,7 +2,7 @@
 
     matrix   every fault against every role, alone and with a restart of the other servers, and then all pairs
     random   random runs, without end
-    damage   damaged files, with and without replicas that leave, in every combination of three choices
+    damage   damaged files of one, two or all servers, and late returns, in every combination of three choices
     groups   members that are slow, hang, fail or read from followers while servers fail, without end
     nats     plain messages for two streams while NATS servers and servers fail, without end
     interest subscribers on NATS that come and go while copies are dropped and servers fail, without end
@@ -64,8 +64,14 @@ def matrix_runs(seed: int) -> list[list[Run]]:
 
 
 def damage_runs(seed: int) -> Iterator[Run]:
-    """Return the cases of each kind with their known losses. Each seed has its own covering arrays."""
+    """Return the cases of all kinds in turn, beginning with their known losses.
+
+    Each seed has its own covering arrays.
+    """
+    kinds = []
     for name, dimensions, known in (
+        ("test_several_servers", damage.SEVERAL_WRITE_AHEAD_DIMENSIONS, damage.KNOWN_SEVERAL_LOSSES),
+        ("test_several_servers", damage.SEVERAL_DIMENSIONS, ()),
         ("test_write_ahead", damage.WRITE_AHEAD_DIMENSIONS, ()),
         ("test_departure", damage.DEPARTURE_DIMENSIONS, damage.KNOWN_DEPARTURE_LOSSES),
         ("test_damage", damage.DIMENSIONS, damage.KNOWN_LOSSES),
@@ -74,7 +80,8 @@ def damage_runs(seed: int) -> Iterator[Run]:
         choices = random.Random(seed)
         choices.shuffle(cases)
         seeded = [*known, *((case, choices.randrange(10**6)) for case in cases)]
-        yield from (Run(damage.__name__, name, {"case": case}, each) for case, each in seeded)
+        kinds.append([Run(damage.__name__, name, {"case": case}, each) for case, each in seeded])
+    return filter(None, itertools.chain.from_iterable(itertools.zip_longest(*kinds)))
 
 
 def group_runs(seed: int) -> Iterator[Run]:

@@ -1,4 +1,4 @@
-"""Damages the files of one server, and checks that every acked message that any disk still has is served.
+"""Damages the files of servers, and checks that every acked message that any disk still has is served.
 
 `make virtual-damage` runs every combination of three choices. A case is written
 FILE,DAMAGE,ROLE,STATE,OTHERS,ACTIVITY,PAST. The seed chooses the victim, the bytes that are damaged,
@@ -8,6 +8,9 @@ In the cases with a departure, an operator then takes the intact replicas away. 
 FILE,DAMAGE,ROLE,STATE,OTHERS,ACTIVITY,PAST,CHANGE.
 
 The cases of the write-ahead log are written DAMAGE,ROLE,CRASH,OTHERS,PAST.
+
+The cases that harm two or all servers are written HARMED,FILE,DAMAGE,ROLE,CRASH,LATE,PAST. All servers go
+down together, and any one of them may return late. The seed may choose other damage for the further servers.
 """
 
 import itertools
@@ -16,7 +19,7 @@ import pytest
 import trio
 from virtual_cluster.calls import poll, rpc
 from virtual_cluster.covering import covering_array
-from virtual_cluster.damage import DAMAGES, FILES, WRITE_AHEAD, damage_files
+from virtual_cluster.damage import DAMAGES, FILES, WRITE_AHEAD
 from virtual_cluster.damage_checks import DamageChecks
 from virtual_cluster.damage_setup import COMPANION, PASTS, RECORDED_SECONDS, ROLES, DamageSetup
 from virtual_cluster.faults import restart_supervised
@@ -52,6 +55,29 @@ DEPARTURE_DIMENSIONS = (
     tuple(CHANGES),
 )
 WRITE_AHEAD_DIMENSIONS = (("intact", *DAMAGES), ROLES, ("killed", "power-lost", "torn"), OTHERS, PASTS)
+HARMED = {"two": 2, "all": 3}  # two are the victim and the third server
+_SEVERAL_ROLES = ("leader", "follower", "last-in-sync")
+_LATE = ("nobody", "victim", "partner", "third")
+# Without their metadata or identities, two servers of three cannot start; `liftbridge recover` is for that.
+SEVERAL_FILES = tuple(each for each in FILES if each not in ("metadata", "server-files"))
+SEVERAL_DIMENSIONS = (
+    tuple(HARMED),
+    SEVERAL_FILES,
+    DAMAGES,
+    _SEVERAL_ROLES,
+    ("stopped", "killed", "power-lost"),
+    _LATE,
+    PASTS,
+)
+SEVERAL_WRITE_AHEAD_DIMENSIONS = (
+    tuple(HARMED),
+    (WRITE_AHEAD,),
+    DAMAGES,
+    _SEVERAL_ROLES,
+    ("power-lost", "torn"),
+    _LATE,
+    PASTS,
+)
 
 # These cases need more than three choices to go wrong, and have failed with these seeds.
 KNOWN_LOSSES = (
@@ -67,6 +93,7 @@ KNOWN_DEPARTURE_LOSSES = (
     ("directory,cut,follower,killed,on-time,paused,compaction,three-to-one", 666234),
     ("middle-segment,older,leader,stopped,on-time,active,truncation,two-to-one", 552998),
 )
+KNOWN_SEVERAL_LOSSES = (("two,write-ahead,deleted,leader,power-lost,partner,plain", 1),)
 
 
 def cases(seed, dimensions=DIMENSIONS):
@@ -79,6 +106,14 @@ def test_cases_cover_every_combination_of_three():
     for columns in itertools.combinations(range(len(DIMENSIONS)), 3):
         covered = {tuple(row[column] for column in columns) for row in rows}
         assert covered == set(itertools.product(*(DIMENSIONS[column] for column in columns)))
+
+
+def may_be_overlooked(file, damage, crash):
+    """Whether damage can remove the last messages before a crash, and leave no sign of that."""
+    if file == WRITE_AHEAD:
+        return damage == "older"
+    # After a power failure, a damaged last batch looks like an unfinished write.
+    return not damage.startswith("flip") or crash in ("power-lost", "torn")
 
 
 async def take_down(cluster, names, how):
@@ -119,12 +154,12 @@ async def test_damage(cluster, case):
         going_down = [name for name in running(cluster) if name not in setup.cut_off]
     if state != "running":
         await take_down(cluster, going_down, state)
-    damage_files(cluster.directories[victim], [setup.log_of(victim)], file, damage, setup.backups)
+    setup.damage(victim, file, damage)
     checks = DamageChecks(
         setup,
         killed_at=world.now() if state == "killed" else None,
         manifest_damaged=file == "segment-and-manifest",
-        partner_is_late=is_late,
+        outvoted=[setup.partner] if is_late and may_be_overlooked(file, damage, state) else [],
     )
     if state == "running":
         if not is_paused:
@@ -172,8 +207,8 @@ async def test_departure(cluster, case):
 
     if state != "running":
         await take_down(cluster, [victim], state)
-    damage_files(cluster.directories[victim], [setup.log_of(victim)], file, damage, setup.backups)
-    checks = DamageChecks(setup, killed_at=None, manifest_damaged=False, partner_is_late=False)
+    setup.damage(victim, file, damage)
+    checks = DamageChecks(setup, killed_at=None, manifest_damaged=False)
     if state != "running":
         await start(cluster, victim)
     await rpc(victim, "ReassignPartitions", moves=[{"stream": STREAM, "replicas": after}])
@@ -222,12 +257,12 @@ async def test_write_ahead(cluster, case):
         cluster.kill(*(name for name in running(cluster) if name not in setup.cut_off))
     cluster.kill(victim, power_lost=crash != "killed", torn=crash == "torn")
     if damage != "intact":
-        damage_files(directory[victim], [], WRITE_AHEAD, damage, setup.backups)
+        setup.damage(victim, WRITE_AHEAD, damage)
     checks = DamageChecks(
         setup,
         killed_at=None if damage == "intact" else world.now(),
         manifest_damaged=False,
-        partner_is_late=is_late and damage == "older",  # only then can the victim overlook its loss
+        outvoted=[setup.partner] if is_late and may_be_overlooked(WRITE_AHEAD, damage, crash) else [],
         written_ahead=written if damage == "intact" else (),
     )
 
@@ -242,4 +277,66 @@ async def test_write_ahead(cluster, case):
         await setup.ledger.try_publish(setup.third)
         setup.bring_back(setup.partner)
     await poll(lambda: rpc(setup.third, "DeleteStream", name=COMPANION))
+    await checks.finish(paused=False, detectable=True)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "two,write-ahead,deleted,leader,power-lost,partner,plain",
+        "all,write-ahead,cut,follower,torn,victim,truncation",
+        "two,last-segment,flip-end,follower,killed,partner,plain",
+        "all,directory,cut,last-in-sync,stopped,third,retention",
+    ],
+)
+@scenario
+async def test_several_servers(cluster, case):
+    harmed, file, damage, role, crash, late, past = values = case.split(",")
+    dimensions = SEVERAL_WRITE_AHEAD_DIMENSIONS if file == WRITE_AHEAD else SEVERAL_DIMENSIONS
+    assert all(value in known for value, known in zip(values, dimensions, strict=True)), dimensions
+    setup = DamageSetup(cluster, role, past, HARMED[harmed])
+    is_keyed = file == "derived" or world.choices.random() < 0.25
+    min_isr = world.choices.choice((1, 2, 2))
+    await setup.create(keyed=is_keyed, needs_middle_segment=file == "middle-segment", min_isr=min_isr)
+    if file == WRITE_AHEAD:
+        await setup.add_companion()
+    await setup.assign_role(paused=False, outdated_third=False)
+    if world.choices.random() < 0.3:
+        await trio.sleep(RECORDED_SECONDS)
+
+    if crash == "stopped":
+        await take_down(cluster, running(cluster), crash)
+    else:
+        cluster.kill(*cluster.names, power_lost=crash != "killed", torn=crash == "torn")
+    harms = dict.fromkeys(setup.harmed, (file, damage))
+    for name in setup.harmed[1:]:
+        if world.choices.random() < 0.3:
+            harms[name] = world.choices.choice(dimensions[1]), world.choices.choice(DAMAGES)
+    for name, harm in harms.items():
+        setup.damage(name, *harm)
+    absent = [] if late == "nobody" else [getattr(setup, late)]
+    overlooking = [
+        name for name, harm in harms.items() if name not in absent and may_be_overlooked(*harm, crash)
+    ]
+    # Two servers that are sure of their logs are a majority, which does not wait for the third at all.
+    outvoted = cluster.names if len(overlooking) > 1 and not absent else absent if overlooking else []
+    checks = DamageChecks(
+        setup,
+        killed_at=None if crash == "stopped" else world.now(),
+        manifest_damaged=any(each == "segment-and-manifest" for each, _ in harms.values()),
+        outvoted=outvoted,
+    )
+
+    prompt = cluster.others(*absent)
+    for name in prompt:
+        setup.bring_back(name)
+    if world.choices.random() < 0.25:  # the next start must still know what this one has found
+        await trio.sleep(world.choices.uniform(0.1, 3))
+        restart_supervised(cluster, world.choices.choice(prompt))
+    if absent:
+        await trio.sleep(LATE_SECONDS + world.choices.uniform(0, 8))
+        await setup.ledger.try_publish(prompt[0])
+        setup.bring_back(*absent)
+    if file == WRITE_AHEAD:
+        await poll(lambda: rpc(prompt[0], "DeleteStream", name=COMPANION))
     await checks.finish(paused=False, detectable=True)

@@ -16,7 +16,7 @@ from liftbridge.proto import api_pb2
 
 
 async def reported(cluster, name):
-    """Return the truncations that a server reports, after checking that they do not hold up a rolling restart."""
+    """Return the truncations that a server reports. They must not hold up a rolling restart."""
     await wait_healthy(cluster)
     async with cluster.client() as client:
         status = await poll(client.cluster.status, lambda found: not problems_of(found, past=False))

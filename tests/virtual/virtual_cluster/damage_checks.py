@@ -18,8 +18,10 @@ No design can prevent two losses, so they are excused:
 
 - The only copy of the last messages was destroyed with every record of them, because the manifest was damaged
   too or they were acked within `UNRECORDED_SECONDS` before a kill. They may vanish silently.
-- Messages acked within that time before a kill are gone from the victim, and their only other holder is late.
-  It may truncate them, if it keeps their bytes in a directory `*.truncated` and logs the name.
+- Messages acked within that time before a kill are gone from the other servers, one of which cannot notice
+  that, and their holder is late. It may truncate them, if it keeps their bytes in a directory `*.truncated`
+  and logs a warning with the name. If it knows that they are committed, it must keep them until an operator
+  has followed the advice of the status.
 
 The offsets of excused messages may be used again.
 """
@@ -28,7 +30,8 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Callable, Iterable
+import shutil
+from collections.abc import Callable, Collection, Iterable
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -70,8 +73,8 @@ class DamageChecks:
     """Create it right after the damage, because it notes what the disks have then.
 
     Arguments:
-        killed_at: when the victim was killed, if that was before the damage.
-        partner_is_late: whether the partner starts long after the victim.
+        killed_at: when the harmed servers were killed, if that was before the damage.
+        outvoted: the servers that an election may do without, because another one can overlook its damage.
         written_ahead: the messages that the victim has in an intact write-ahead log.
     """
 
@@ -81,7 +84,7 @@ class DamageChecks:
         *,
         killed_at: float | None,
         manifest_damaged: bool,
-        partner_is_late: bool,
+        outvoted: Collection[str] = (),
         written_ahead: Iterable[Message] = (),
     ) -> None:
         self._setup, self._cluster, self._ledger = setup, setup.cluster, setup.ledger
@@ -100,9 +103,11 @@ class DamageChecks:
         self._destroyed = required - surviving
         last = {each for each in self._destroyed if all(other < each for other in surviving)}
         self._forgotten = last if manifest_damaged else last & unrecorded
-        prompt = held[setup.victim] | held[setup.third]
-        late = {each for each in held[setup.partner] if all(other < each for other in prompt)}
-        self._truncatable = late & unrecorded if partner_is_late else set()
+        self._truncatable: set[Message] = set()
+        self._saved: set[Message] = set()  # by an operator, from a replica that refused to truncate them
+        for late in outvoted:
+            prompt = set().union(*(held[name] for name in self._cluster.others(late)))
+            self._truncatable |= {each for each in held[late] & unrecorded if all(x < each for x in prompt)}
         for name, messages in held.items():
             world.log(f"{name} has the offsets {offsets_of(messages) or 'none'}")
         if excused := self._forgotten | self._truncatable:
@@ -148,8 +153,10 @@ class DamageChecks:
             if not self._destroyed:
                 await self._check_paused_repair(detectable=detectable)
             await self._eventually(self._resume, 5)  # without a leader, a later read resumes it
+        if self._truncatable:
+            await self._resolve_conflict()
         if self._destroyed and await self._check_loss_is_reported():
-            await self._accept_loss()
+            await self._accept_losses()
         if not await self._check_health():
             return
         readings = []
@@ -215,8 +222,41 @@ class DamageChecks:
             )
         return True
 
-    async def _accept_loss(self) -> None:
-        victim = self._setup.victim
+    async def _wait_for_advice(self, command: str) -> list[str]:
+        """Return the servers whose advice in the status has `command`, or none if all is well."""
+        advised: list[str] = []
+
+        async def has_settled() -> bool:
+            partitions = (await self._client.cluster.status()).troubled
+            problems = (each for partition in partitions for each in partition.problems)
+            advised[:] = [each.broker for each in problems if command in each.advice]
+            return bool(advised) or await self._is_healthy()
+
+        await self._eventually(has_settled, 15)
+        return advised
+
+    async def _resolve_conflict(self) -> None:
+        """If a replica keeps committed messages that its leader lacks, save them and delete its log."""
+        for name in await self._wait_for_advice("log restore"):
+            await servers.stop(self._cluster, name)
+            self._saved |= self._truncatable & intact_messages(log := self._setup.log_of(name))
+            world.log(f"save the offsets {offsets_of(self._saved)}, and delete {log}")
+            shutil.rmtree(log)
+            restart_supervised(self._cluster, name)
+
+    async def _accept_losses(self) -> None:
+        """Give up the lost messages. Of several harmed servers, each may know of other ones."""
+        if len(self._setup.harmed) == 1:
+            await self._accept_loss(self._setup.victim)
+            return
+        remaining = list(self._setup.harmed)
+        while remaining and (advised := await self._wait_for_advice("--accept-loss")):
+            name = next((each for each in advised if each in remaining), remaining[0])
+            remaining.remove(name)
+            await self._accept_loss(name)
+            await trio.sleep(5)
+
+    async def _accept_loss(self, victim: str) -> None:
         await servers.stop(self._cluster, victim)
         arguments = ["repair", str(self._cluster.directories[victim]), "--accept-loss"]
         options = log_command.parser().parse_args(arguments)
@@ -261,11 +301,13 @@ class DamageChecks:
     # Messages.
 
     def _excused(self) -> set[Message]:
-        partner = self._setup.partner
-        copies = self._setup.log_of(partner).glob("*.truncated") if self._truncatable else ()
-        named = (path for path in copies if path.name in servers.log_of(partner))
-        kept = b"".join(segment.read_bytes() for path in named for segment in path.iterdir())
-        return self._forgotten | {each for each in self._truncatable if each.value in kept}
+        kept = b""
+        for name in self._cluster.names if self._truncatable else ():
+            warnings = [line for line in servers.log_of(name).splitlines() if " WARNING " in line]
+            for copy in self._setup.log_of(name).glob("*.truncated"):
+                if any(copy.name in line for line in warnings):
+                    kept += b"".join(segment.read_bytes() for segment in copy.iterdir())
+        return self._forgotten | self._saved | {each for each in self._truncatable if each.value in kept}
 
     def _expected(self) -> set[Message]:
         return self._ledger.required - self._destroyed - self._excused()

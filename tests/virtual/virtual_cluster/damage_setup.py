@@ -15,7 +15,7 @@ from liftbridge.proto import api_pb2
 from virtual_cluster import raw_rpc
 from virtual_cluster.calls import all_messages, create, described, isr, poll, poll_for, reassign, rpc, send
 from virtual_cluster.cluster import Cluster
-from virtual_cluster.damage import Backup, back_up
+from virtual_cluster.damage import Backup, back_up, damage_files
 from virtual_cluster.disk import LOGS
 from virtual_cluster.faults import restart_supervised
 from virtual_cluster.ledger import Ledger
@@ -42,16 +42,18 @@ class DamageSetup:
         victim: the server whose files are damaged.
         partner: the replica that has the most messages apart from the victim.
         third: a replica that may be outdated, or a server without a replica.
-        backups: earlier states of the victim's data directory.
+        harmed: the victim, and any other servers whose files are damaged too.
+        backups: earlier states of the data directories of those servers.
         cut_off: the servers that run, but cannot reach the others until `bring_back`.
     """
 
-    def __init__(self, cluster: Cluster, role: str, past: str) -> None:
+    def __init__(self, cluster: Cluster, role: str, past: str, harmed: int = 1) -> None:
         self.cluster, self._role, self._past = cluster, role, past
         self.victim, self.partner, self.third = world.choices.sample(("s1", "s2", "s3"), 3)
         self.replicas = [self.victim, self.partner, *(() if role == "only-copy" else (self.third,))]
         self.ledger = Ledger()
-        self.backups: list[Backup] = []
+        self.harmed = [self.victim, self.third, self.partner][:harmed]
+        self.backups: dict[str, list[Backup]] = {name: [] for name in self.harmed}
         self.cut_off: tuple[str, ...] = ()
         self._stream_id = ""
         self._has_companion = False
@@ -139,6 +141,9 @@ class DamageSetup:
         if self._role == "last-in-sync":
             await stop(self.cluster, self.partner)
 
+    def damage(self, name: str, file: str, damage: str) -> None:
+        damage_files(self.cluster.directories[name], [self.log_of(name)], file, damage, self.backups[name])
+
     def bring_back(self, name: str) -> None:
         """Start a server that is down, or reconnect one that is cut off."""
         if name in self.cut_off:
@@ -162,16 +167,16 @@ class DamageSetup:
         self._back_up()
 
     async def add_companion(self) -> None:
-        """Give the victim a second log, which from now on shares the syncs of all messages."""
+        """Give the harmed servers a second log, which from now on shares the syncs of all messages."""
         await create(self.victim, COMPANION)
-        await reassign(self.victim, [self.victim], COMPANION)
+        await reassign(self.victim, self.harmed, COMPANION)
         await poll(lambda: send(self.victim, stream=COMPANION))
         self._has_companion = True
         await self._publish(self.partner, 3)
 
     @asynccontextmanager
     async def _sharing_syncs(self) -> AsyncIterator[None]:
-        """Keep the companion waiting for a sync, so that the victim uses its write-ahead log."""
+        """Keep the companion waiting for a sync, so that the harmed servers use their write-ahead logs."""
 
         async def keep_publishing() -> None:
             request = {"stream": COMPANION, "ackPolicy": api_pb2.NONE}
@@ -183,16 +188,19 @@ class DamageSetup:
         if not self._has_companion:
             yield
             return
-        self.cluster.disks[self.victim].slow_down(SYNC_SECONDS, only=LOGS)
+        for name in self.harmed:
+            self.cluster.disks[name].slow_down(SYNC_SECONDS, only=LOGS)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_publishing)
             await trio.sleep(2 * SYNC_SECONDS)
             yield
             nursery.cancel_scope.cancel()
-        self.cluster.disks[self.victim].repair()
+        for name in self.harmed:
+            self.cluster.disks[name].repair()
 
     def _back_up(self) -> None:
-        self.backups.append(back_up(self.cluster.directories[self.victim]))
+        for name, backups in self.backups.items():
+            backups.append(back_up(self.cluster.directories[name]))
 
     async def _diverge(self, name: str) -> None:
         """Kill the leader when it has messages that are never committed, and wait for its successor."""
