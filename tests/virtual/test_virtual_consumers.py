@@ -24,7 +24,6 @@ from virtual_cluster.servers import (
     start,
     stop,
     wait_isr,
-    wait_log,
 )
 from virtual_cluster.steps import STREAM, wait_healthy
 from virtual_cluster.workers import QUEUE, wait_figures, worker_at
@@ -114,9 +113,8 @@ async def test_dead_letters_do_not_wait_for_a_server_that_is_down(cluster):
         await worker.offsets(1)
         await worker.settle(reject=[{"offset": 0}])
         await wait_figures("s1", dead_letters=1)
-    await wait_log("s1", f"when all are up, run `liftbridge cluster replicas {DEAD_LETTERS} 3`")
+    await wait_isr(cluster, "s1", "s2", stream=DEAD_LETTERS)
     await start(cluster, "s3")
-    await rpc("s1", "ReassignPartitions", stream=DEAD_LETTERS, replication_factor=3)
     await wait_isr(cluster, stream=DEAD_LETTERS)
 
 

@@ -272,6 +272,7 @@ def test_keyed_streams_of_0_5_work_during_the_upgrade_and_a_rollback_keeps_the_h
             "giving up lost messages on all replicas, erasing keys, ordered queues",
             "the agreed handover in consumer groups, the Consume call",
             "skipping a message for a group",
+            "the durability replicated",
         ]
 
 
