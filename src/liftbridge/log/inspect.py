@@ -40,6 +40,7 @@ from liftbridge.log.inspection_results import (
     Item,
 )
 from liftbridge.log.layout import HEADER_BLOCK, LogFormatError, UnknownVersionError
+from liftbridge.log.lost_offsets import LOST_OFFSETS_FILE
 from liftbridge.log.manifest import UNKNOWN_START, ManifestEntry
 from liftbridge.log.migration import OLD_NOTES, with_old_notes
 from liftbridge.log.segment_scan import (
@@ -67,7 +68,8 @@ _INDEX_NAME = re.compile(r"[0-9]{20}\.index")
 _DERIVED_NAME = re.compile(r"[0-9]{20}\.(?:summary|keys)")
 _SWAP = ".swap"
 _TEMPORARY_SUFFIXES = (".tmp", ".cleaned")
-_NOTES = (*OLD_NOTES, "compaction", "erased", "erased-keys", "producers", "sync-failed")  # known files
+# The known files besides those of segments.
+_NOTES = (*OLD_NOTES, "compaction", "erased", "erased-keys", LOST_OFFSETS_FILE, "producers", "sync-failed")
 _ADVICE_MISSING = (
     "start the server, which copies the messages from any replica that has them, or restore the files. "
     "Otherwise give them up with `liftbridge log repair`"

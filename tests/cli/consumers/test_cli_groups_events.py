@@ -126,7 +126,7 @@ def test_group_reset_moves_positions_unless_it_has_members(shared, stubs):
         {"stream": name, "partition": 0, "before": 6, "after": 2},
         {"stream": name, "partition": 1, "before": None, "after": -1},
     ]
-    assert shown == {"group": group, "dry_run": True, "partitions": changed}
+    assert shown == {"group": group, "dry_run": True, "partitions": changed, "uncovered": []}
     assert "would continue" in on_terminal(shared, "group", "reset", group, "--to", "3", "--dry-run")[1]
     done = cli(shared, "group", "reset", group, "--to", "1h ago")
     assert done.out == f"{name}\t0\t6\t-1\n{name}\t1\t-\t-1\n"
