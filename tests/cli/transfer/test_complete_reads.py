@@ -23,10 +23,12 @@ from console_support import Console, opened
 from harness import Server
 from mirroring import column, wait_copied, write_sources
 from secured import Files
-from servers import NO_FAILOVER, Servers, described, until
+from servers import NO_FAILOVER, Servers, described, messages, until
 
+from liftbridge.backup.file_inventory import BackupFileInventory
 from liftbridge.client import Timestamp, sync
-from liftbridge.proto import api_pb2
+from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
+from liftbridge.protocol.coverage import Period, find_uncovered
 
 NAME = "audit"
 ONE_MESSAGE_SEGMENTS = {"segmentMaxBytes": nullable(1)}
@@ -152,18 +154,19 @@ def hole_between_backups(scene):
     return dict.fromkeys((*LIVE, "file"), "removed") | {"bucket": "between_backups"}
 
 
-def give_up_offset(scene, offset):
-    assert scene.server.stop() == 0
-    (segment,) = scene.server.data_dir.glob(f"streams/*/0/{offset:020}.log")
+def discard_segment(server, offset):
+    """Stop a server, delete a segment, and accept the loss."""
+    assert server.stop() == 0
+    (segment,) = server.data_dir.glob(f"streams/*/0/{offset:020}.log")
     segment.unlink()
     cli(None, "log", "repair", str(segment.parent), "--accept-loss")
-    scene.server.start()
 
 
 def offsets_given_up(scene):
     scene.start(**ONE_MESSAGE_SEGMENTS)
     scene.publish("a", "b", "lost", "c", "d")
-    give_up_offset(scene, 2)
+    discard_segment(scene.server, 2)
+    scene.server.start()
     scene.end()
     return dict.fromkeys((*LIVE, "file", "bucket"), "lost")
 
@@ -172,9 +175,34 @@ def offsets_given_up_after_a_backup(scene):
     scene.start(**ONE_MESSAGE_SEGMENTS)
     scene.publish("a", "b", "lost", "c", "d")
     scene.back_up(scene.url)
-    give_up_offset(scene, 2)
+    discard_segment(scene.server, 2)
+    scene.server.start()
     scene.end()
     return dict.fromkeys((*LIVE, "file"), "lost")
+
+
+def start_cluster(scene, **settings):
+    """Start three servers, and return them and the follower of a stream with two replicas."""
+    config = CONFIG | NO_FAILOVER | {"cursors.stream.replication.factor": 3}
+    servers = scene.stack.enter_context(Servers(scene.directory, 3, config))
+    create(servers.any_api(), NAME, replicationFactor=2, **settings)
+    servers.wait_in_sync(NAME, 2)
+    scene.server = servers.leader_of(NAME)
+    (follower,) = {*map(servers.named, described(scene.server.api(), NAME).replicas)} - {scene.server}
+    return servers, follower
+
+
+def offsets_given_up_by_a_cluster(scene):
+    servers, follower = start_cluster(scene, **ONE_MESSAGE_SEGMENTS)
+    scene.publish("a", "b", "lost", "c", "d", ackPolicy=api_pb2.ALL)
+    for server in (follower, scene.server):
+        discard_segment(server, 2)
+    servers.start_together(follower, scene.server)
+    until(lambda: messages(servers.leader_of(NAME).api(), NAME, 4))
+    servers.wait_in_sync(NAME, 2)
+    scene.server = servers.leader_of(NAME)
+    scene.end()
+    return dict.fromkeys((*LIVE, "file", "bucket"), "lost")
 
 
 def recovery_from_an_outdated_directory(scene):
@@ -206,12 +234,7 @@ def stored_after_the_backup(scene):
 
 def back_up_uncommitted(scene):
     """Back up while the last messages wait for a follower, and return that server."""
-    config = CONFIG | NO_FAILOVER | {"cursors.stream.replication.factor": 3}
-    servers = scene.stack.enter_context(Servers(scene.directory, 3, config))
-    create(servers.any_api(), NAME, replicationFactor=2, minIsr={"value": 2})
-    servers.wait_in_sync(NAME, 2)
-    scene.server = servers.leader_of(NAME)
-    (follower,) = {*map(servers.named, described(scene.server.api(), NAME).replicas)} - {scene.server}
+    _, follower = start_cluster(scene, minIsr={"value": 2})
     scene.publish("a", "b", ackPolicy=api_pb2.ALL)
     assert follower.stop() == 0
     scene.publish("late", "too", ackPolicy=api_pb2.LEADER)
@@ -279,6 +302,7 @@ SCENES = [
     hole_between_backups,
     offsets_given_up,
     offsets_given_up_after_a_backup,
+    offsets_given_up_by_a_cluster,
     recovery_from_an_outdated_directory,
     stored_after_the_backup,
     committed_after_the_backup,
@@ -327,12 +351,14 @@ def dry_run(source, scene):
     return None, partition["uncovered"]
 
 
-def python_subscription(scene):
+def python_subscription(scene, **more):
     with (
         sync.connect(scene.server.address) as client,
-        client.subscribe(NAME, start=Timestamp(scene.since), stop=Timestamp(scene.until)) as messages,
+        client.subscribe(
+            NAME, start=Timestamp(scene.since), stop=Timestamp(scene.until), **more
+        ) as subscription,
     ):
-        return [each.value.decode() for each in messages], list(map(asdict, messages.uncovered))
+        return [each.value.decode() for each in subscription], list(map(asdict, subscription.uncovered))
 
 
 def new_group(scene):
@@ -381,6 +407,7 @@ READERS = {
         partial(subscribe, None),
         partial(subscribe, None, reverse=True),
         python_subscription,
+        partial(python_subscription, all_partitions=True),
     ],
     "from now on": [new_group, python_consumer, reset_group, console_page, console_export, console_reset],
     "file": [read_table, subscribe, restore, dry_run],
@@ -427,6 +454,58 @@ def test_every_reader_reports_what_is_missing_and_nothing_else(scene, prepare):
                 )
 
 
+def test_backup_of_a_paused_stream_knows_its_end_and_leaves_it_paused(scene):
+    scene.start()
+    scene.publish("a", "b")
+    cli(scene.server, "stream", "pause", NAME)
+    assert scene.server.stop() == 0
+    scene.server.start()
+    scene.end()
+    assert described(scene.server.api(), NAME).paused
+    for source in (scene.file, scene.url):
+        check(scene, read_table(source, scene), None)
+
+
+def test_any_server_answers_for_the_partitions_of_all_leaders(tmp_path):
+    with Servers(tmp_path, 3, CONFIG | NO_FAILOVER) as servers, sync.connect(servers[2].address) as client:
+        client.create_stream(NAME, partitions=6)
+        start = Timestamp(time.time_ns())
+        for number in range(6):
+            client.publish(NAME, b"x", partition=number)
+        client.cluster.purge_stream(NAME, everything=True, partitions=range(1, 6))
+        positions = client.cluster.reset_group("g", start, stream=NAME)
+        assert [[part.cause for part in each.uncovered] for each in positions] == [[], *[["removed"]] * 5]
+        with client.consumer("new", streams=[NAME], start=start) as consumer:
+            assert [each.partition for each in consumer.uncovered] == [1, 2, 3, 4, 5]
+
+
+def test_file_lists_what_was_removed_or_unreadable_during_the_backup():
+    def block_of(partition, *offsets, **more):
+        encoded = [api_pb2.Message(offset=each, timestamp=10 * each).SerializeToString() for each in offsets]
+        return backup_pb2.Block(
+            messages={"stream": NAME, "partition": partition, "messages": encoded, **more}
+        )
+
+    reported = cluster_pb2.FetchInventoryResponse(partitions=[{"partition": number} for number in range(3)])
+    inventory = BackupFileInventory()
+    for block in (
+        backup_pb2.Block(stream={"name": NAME, "inventory": reported.SerializeToString()}),
+        block_of(0, 0, 1, removed=[{"first": 4, "next": 6}]),
+        block_of(0, 2, 3, 6, 7, 9),
+        backup_pb2.Block(partition_end={"stream": NAME, "next_offset": 10}),
+        block_of(1, 0, 1),
+        backup_pb2.Block(partition_end={"stream": NAME, "partition": 1, "next_offset": 10}),
+        backup_pb2.Block(end={"gaps": [{"stream": NAME, "partitions": [1, 2]}]}),
+    ):
+        inventory.add(block)
+    uncovered = (each for some in inventory.of_streams([]) for each in find_uncovered(some, Period(0, 80)))
+    assert [(each.partition, each.cause, each.since, each.until) for each in uncovered] == [
+        (0, "overtaken", 30, 60),
+        (1, "not_read", 10, 80),
+        (2, "not_read", 0, 80),
+    ]
+
+
 def test_permission_to_subscribe_is_enough(tmp_path):
     files = Files(tmp_path)
     admin = [f"p, admin, {NAME}, {action}" for action in ("CreateStream", "Publish", "PurgeStream")]
@@ -443,9 +522,9 @@ def test_permission_to_subscribe_is_enough(tmp_path):
             assert [each.cause for each in position.uncovered] == ["unknown"]
         with (
             sync.connect(server.address, tls=files.context("reader")) as client,
-            client.subscribe(NAME, start=start) as messages,
+            client.subscribe(NAME, start=start) as subscription,
         ):
-            assert [each.cause for each in messages.uncovered] == ["removed"]
+            assert [each.cause for each in subscription.uncovered] == ["removed"]
 
 
 @pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])

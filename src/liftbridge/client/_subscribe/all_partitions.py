@@ -168,6 +168,7 @@ class AllPartitionsSubscription(Subscription):
             async with subscription:
                 self._reading[spec.partition] = subscription
                 self.deletions_removed |= subscription.deletions_removed
+                self.uncovered += subscription.uncovered
                 self._changed.wake()
                 faults = 0
                 while (messages := await subscription._next_responses()) is not None:
