@@ -247,6 +247,19 @@ def test_what_a_search_finds_is_exported(tab, stubs):
         page.get_by_text("3 messages saved as").wait_for()
 
 
+def test_a_period_with_removed_messages_is_marked(tab, shared, stubs):
+    name = create(stubs)
+    for value in (b"purged", b"kept"):
+        publish(stubs, name, value)
+    with sync.connect(shared.address) as client:
+        client.cluster.purge_stream(name, before_offset=1)
+    with tab.at(f"stream?name={name}&start=2020-01-01T00:00:00Z") as page:
+        page.get_by_text("is not covered in partition 0").wait_for()
+        page.get_by_role("button", name="Export").click()
+        exported(page, "jsonl")
+        page.get_by_role("dialog").get_by_text("is not covered in partition 0").wait_for()
+
+
 def test_an_export_that_is_cut_off_saves_nothing(tab):
     half = json.dumps({"text": "{}\n", "count": 1, "scanned": 1}) + "\n"
     downloads = []
