@@ -1,6 +1,6 @@
 # docs/operations/deployment.md describes the chart.
 
-# Servers. With three or more, new streams get three replicas and survive the loss of one (streams.durability).
+# Servers. Streams with three replicas survive the loss of one.
 replicas: 3
 
 image:
@@ -15,7 +15,7 @@ image:
 config: {}
   # cursors.stream.partitions: 8
   # activity.stream.enabled: true
-  # streams.durability: standard
+  # streams.durability: replicated
   # streams.retention.max.age: 7d
   # logging.format: json
 

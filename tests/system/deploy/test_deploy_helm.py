@@ -108,20 +108,6 @@ def rendered(request):
     return render(VALUES[request.param])
 
 
-@pytest.mark.parametrize(
-    ("values", "durability"),
-    [
-        ({}, "replicated"),
-        ({"replicas": 2}, None),
-        ({"config": {"streams": {"durability": "standard"}}}, None),
-    ],
-)
-def test_three_servers_replicate_new_streams_unless_the_configuration_decides(values, durability):
-    (server, *_) = render(values)["StatefulSet", "logs-liftbridge"]["spec"]["template"]["spec"]["containers"]
-    variables = {each["name"]: each.get("value") for each in server["env"]}
-    assert variables.get("LIFTBRIDGE_STREAMS_DURABILITY") == durability
-
-
 def test_the_versions_are_those_of_the_package():
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert chart["appVersion"] == chart["version"] == __version__

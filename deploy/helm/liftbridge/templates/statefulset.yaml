@@ -91,10 +91,6 @@ spec:
             - {name: LIFTBRIDGE_CLUSTERING_STOP_WAIT, value: {{ .Values.waitForReplicasSeconds }}s}
             - name: LIFTBRIDGE_CLUSTERING_RAFT_BOOTSTRAP_PEERS
               value: {{ include "liftbridge.bootstrapPeers" . | quote }}
-            {{- if and (ge (int .Values.replicas) 3) (not (hasKey (include "liftbridge.config" . | fromYaml) "streams.durability")) }}
-            # Not in the configuration file, where an older server that restarts during an upgrade would refuse the key.
-            - {name: LIFTBRIDGE_STREAMS_DURABILITY, value: replicated}
-            {{- end }}
             - name: LIFTBRIDGE_NATS_SERVERS
               value: {{ include "liftbridge.natsServers" . | quote }}
             {{- with .Values.nats.existingSecret }}
