@@ -1196,20 +1196,22 @@ class BeginRestoreResponse(_message.Message):
     def __init__(self, warnings: _Optional[_Iterable[str]] = ..., replication_factor: _Optional[int] = ...) -> None: ...
 
 class RestoreMessagesRequest(_message.Message):
-    __slots__ = ("stream", "partition", "messages", "next_offset", "restore_id", "created")
+    __slots__ = ("stream", "partition", "messages", "next_offset", "restore_id", "created", "missing")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     RESTORE_ID_FIELD_NUMBER: _ClassVar[int]
     CREATED_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     messages: _containers.RepeatedScalarFieldContainer[bytes]
     next_offset: int
     restore_id: bytes
     created: int
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[_Iterable[bytes]] = ..., next_offset: _Optional[int] = ..., restore_id: _Optional[bytes] = ..., created: _Optional[int] = ...) -> None: ...
+    missing: _containers.RepeatedCompositeFieldContainer[MissingOffsets]
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[_Iterable[bytes]] = ..., next_offset: _Optional[int] = ..., restore_id: _Optional[bytes] = ..., created: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[MissingOffsets, _Mapping]]] = ...) -> None: ...
 
 class RestoreMessagesResponse(_message.Message):
     __slots__ = ("next_offset",)
