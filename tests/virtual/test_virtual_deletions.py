@@ -121,9 +121,7 @@ async def test_old_copy_from_before_a_removed_deletion_is_replaced(cluster):
         assert await current_values(client, STREAM) == FILLED
         (kept,) = files_with(cluster, "s3", OLD)
         (done,) = await client.cluster.erase_key(STREAM, KEY)
-        assert kept.parent.name in done.pending[0].reason
-        shutil.rmtree(kept.parent)
-        assert (await client.cluster.erase_key(STREAM, KEY))[0].complete
+        assert (done.complete, kept.parent.exists()) == (True, False)
 
 
 @scenario

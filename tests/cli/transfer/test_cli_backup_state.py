@@ -295,10 +295,19 @@ def test_restore_to_a_time_lets_no_consumer_skip_or_lose_a_job(shared, client, f
 def test_erasure_names_the_remaining_copies(shared, client):
     name = with_jobs_in_each_state(client)
     said = cli(shared, "stream", "delete-message", name, "0", "1", "--yes").err
-    assert (f"stream delete-message {name}.dead 0`" in said, "older backups" in said) == (True, True)
+    assert (f"in stream {name}.dead are erased too" in said, "backup files" in said) == (True, True)
+    assert client.latest(f"{name}.dead") is None
     assert f"stream {name} too" in cli(shared, "stream", "delete-message", f"{name}.dead", "0", "--yes").err
     (again,) = cli(shared, "stream", "delete-message", name, "1", "--yes", "--json").documents
     assert again["dead_letters"] == []
+
+
+def test_erasure_only_names_a_dead_letter_that_may_be_from_a_predecessor(shared, client):
+    name = with_jobs_in_each_state(client)
+    client.delete_stream(name)
+    filled(client, 2, name=name)
+    assert f"delete-message {name}.dead 0`" in cli(shared, "stream", "delete-message", name, "1").err
+    assert client.latest(f"{name}.dead").value == b"1"
 
 
 def test_documented_rights_are_enough_and_missing_ones_are_named(tmp_path, file, url):

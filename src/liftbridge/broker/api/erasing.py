@@ -99,12 +99,14 @@ class _FoundKey(NamedTuple):
         whole_key: the `WHOLE_KEY` that erases it, or nothing before the upgrade is finished.
         leader_epoch: the epoch of the leader that has searched.
         unsearched: why some replicas may keep it.
+        set_aside: the replicas that have messages outside of their logs, which nobody searches.
     """
 
     offsets: list[int]
     whole_key: bytes
     leader_epoch: int
     unsearched: dict[str, str]
+    set_aside: dict[str, str]
 
 
 class EraseHandler:
@@ -143,9 +145,7 @@ class EraseHandler:
         response = cluster_pb2.DeleteMessagesResponse(
             stream_id=str(stream.stream_id), partition=metadata.id, empty=sorted(empty)
         )
-        unsearched = {}
         if found is not None:
-            unsearched = found.unsearched
             response.offsets.extend(offsets)
             response.key_recorded = bool(found.whole_key)
             if not stream.settings.is_keyed:
@@ -153,6 +153,7 @@ class EraseHandler:
         states = dict.fromkeys(metadata.replicas, internal_pb2.ErasureAnswer(erased=True))
         if offsets or metadata.erasures.whole_keys:
             states = await self._progress(stream, metadata, offsets, context.deadline)
+        unsearched = {} if found is None else await self._unsearched(stream, metadata, found)
         states |= {broker: internal_pb2.ErasureAnswer(hindrance=why) for broker, why in unsearched.items()}
         for broker, answer in states.items():
             if answer.erased:
@@ -163,6 +164,23 @@ class EraseHandler:
                 working = not (answer.hindrance or unsearched)
                 response.pending.add(broker=broker, reason=reason, working=working)
         return response
+
+    async def _unsearched(
+        self, stream: StreamRecord, metadata: PartitionRecord, found: _FoundKey
+    ) -> dict[str, str]:
+        """Return why replicas may keep a key, now that its erasure may have deleted what they set aside."""
+        remaining = dict(found.set_aside)
+        if found.whole_key:
+            question = self._question(stream, metadata, (), 0)
+            answers = await self._requests.ask_all(remaining, FIND_KEY, question, RESPONSE_TIMEOUT)
+            remaining |= {
+                broker: each.set_aside for broker, each in answered(answers).items() if not each.hindrance
+            }
+        return found.unsearched | {
+            broker: f"the messages in {paths} are not searched, so delete them"
+            for broker, paths in remaining.items()
+            if paths
+        }
 
     async def _progress(
         self, stream: StreamRecord, metadata: PartitionRecord, offsets: Sequence[int], deadline: float
@@ -255,15 +273,16 @@ class EraseHandler:
         unsearched = {
             broker: searched.hindrance for broker, searched in answers.items() if searched.hindrance
         }
-        for broker, result in answers.items():
-            if result.set_aside and not offsets:  # an erasure would have deleted them
-                unsearched[broker] = f"the messages in {result.set_aside} are not searched, so delete them"
+        # The erasure of an offset deletes them.
+        set_aside = {
+            broker: each.set_aside for broker, each in answers.items() if each.set_aside and not offsets
+        }
         whole_key = b""
         if self._controller.state.in_effect(ERASURE_HISTORY_LEVEL):
             leader = answers[metadata.leader]
             last = max([leader.removed_end - 1, *offsets])
             whole_key = WHOLE_KEY.pack(last, *hashes_of_key(request.key), leader.time)
-        return _FoundKey(offsets, whole_key, metadata.leader_epoch, unsearched)
+        return _FoundKey(offsets, whole_key, metadata.leader_epoch, unsearched, set_aside)
 
     async def _search_replicas(
         self, stream: StreamRecord, metadata: PartitionRecord, key: bytes, deadline: float
@@ -326,13 +345,17 @@ class EraseHandler:
                 )
 
     async def copy_erased_keys(self, stream: StreamRecord, partition: int, whole_keys: bytes) -> None:
-        """Repeat the `whole_keys` of an original stream, like `copy_erasures`."""
+        """Repeat the `whole_keys` of an original stream, like `copy_erasures`.
+
+        Before the upgrade is finished, a restore does without them, because its messages lack these keys.
+        """
+        if not self._controller.state.in_effect(ERASURE_HISTORY_LEVEL):
+            return
         request = cluster_pb2.DeleteMessagesRequest(
             stream=stream.name, stream_id=str(stream.stream_id), partition=partition
         )
         known = set(WHOLE_KEY.iter_unpack(self._resolve(request)[1].erasures.whole_keys))
         if new := [key for key in WHOLE_KEY.iter_unpack(whole_keys) if key not in known]:
-            await self._controller.require_level(ERASURE_HISTORY_LEVEL, "copying erased keys")
             last = max(key[0] for key in new)
             plan = await self._plan(request, [last] if last >= 0 else [])
             operation = await self._operation(*self._resolve(request), (), plan)
@@ -493,7 +516,7 @@ class EraseHandler:
         return plan
 
     async def _answer_key(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.KeyOffsets:
-        """Report the newest offsets of a key in the local replica."""
+        """Report the newest offsets of a key in the local replica, and the messages that it has set aside."""
         await self._controller.consensus.wait_applied(question.applied)
         partition = self._replica(question)
         if (
@@ -550,6 +573,8 @@ class EraseHandler:
 
 def _newest_offsets(log: Log, key: bytes, last: int) -> list[int]:
     """Return as many offsets of a key as one erasure can list, the newest first. Blocks."""
+    if not key:
+        return []
     linked = log.keys is not None and log.keys.newest(key) >= 0
     return [
         message.offset for message in islice(stored_messages(log, key, last, 0, linked=linked), MAX_AT_ONCE)
