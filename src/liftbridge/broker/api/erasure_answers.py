@@ -1,0 +1,182 @@
+"""Answers the requests that the server which handles an erasure (`erasing.py`) sends to the replicas.
+
+Invariant: a server applies the metadata that the sender has before it answers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+
+import trio
+
+from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.partitions.maintenance.erased_ids import ids_without_keys
+from liftbridge.broker.partitions.maintenance.erased_keys import (
+    emptied_keys,
+    erased_key,
+    erasure_refusal,
+    inherited_messages,
+    removed_end,
+    stored_messages,
+)
+from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.requests import PeerRequest
+from liftbridge.broker.services import ServiceRegistry
+from liftbridge.core.metadata.erasures import (
+    ERASED_ID,
+    MAX_AT_ONCE,
+)
+from liftbridge.core.metadata.features import (
+    DELETIONS_LEVEL,
+)
+from liftbridge.core.metadata.operation_format import decode_stream_id
+from liftbridge.log import CorruptBatchError, Log, LogError
+from liftbridge.proto import internal_pb2
+
+PLAN_ERASURE = PeerRequest("streams.plan_erasure", internal_pb2.ErasureQuestion, internal_pb2.ErasurePlan)
+ERASURE_STATE = PeerRequest("streams.erasure_state", internal_pb2.ErasureQuestion, internal_pb2.ErasureAnswer)
+FIND_KEY = PeerRequest("streams.find_key", internal_pb2.ErasureQuestion, internal_pb2.KeyOffsets)
+# How long a call waits for the replicas to finish erasing. A client repeats the call to wait longer.
+ERASE_TIMEOUT = 2.0
+
+
+class ErasureRequestHandler:
+    """Plans erasures, searches for keys and reports progress, for the replicas on this server."""
+
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._controller = services[ClusterService].controller
+        self._streams = services[PartitionService].streams
+        self._eraser = services[PartitionService].eraser
+        requests = services[ClusterService].cluster.requests
+        requests.serve(FIND_KEY, self._answer_key)
+        requests.serve(PLAN_ERASURE, self._answer_plan)
+        requests.serve(ERASURE_STATE, self._answer_state)
+
+    def _replica(self, question: internal_pb2.ErasureQuestion) -> PartitionReplica | None:
+        return self._streams.replica((decode_stream_id(question.stream_id), question.partition))
+
+    async def _answer_plan(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasurePlan:
+        """Report the high watermark, the empty offsets and the ids, if this server leads the partition."""
+        await self._controller.consensus.wait_applied(question.applied)
+        partition = self._replica(question)
+        if partition is None or partition.leader_role is None or not partition.established:
+            return internal_pb2.ErasurePlan()
+        log = partition.log
+        floor = partition.replica_log.start_offset
+        ids = filter(None, map(log.deduplication.id_at, question.offsets))
+        plan = internal_pb2.ErasurePlan(
+            leads=True,
+            ids=[ERASED_ID.pack(*erased_id) for erased_id in ids],
+            leader_epoch=partition.metadata.leader_epoch,
+            high_watermark=partition.replica_log.high_watermark,
+        )
+        try:
+            plan.empty.extend(await trio.to_thread.run_sync(_empty_offsets, log, question.offsets))
+            if log.options.keyed and not self._controller.state.in_effect(DELETIONS_LEVEL):
+                plan.ids[:] = await trio.to_thread.run_sync(ids_without_keys, log, list(plan.ids))
+            created = partition.stream.creation_ns
+            plan.inherited = await trio.to_thread.run_sync(inherited_messages, log, question.offsets, created)
+            if not question.skips_keys:
+                await trio.to_thread.run_sync(_check_keys, log, question.offsets, floor, plan)
+        except (OSError, LogError):
+            return internal_pb2.ErasurePlan()  # the log is closing or has failed, so the sender retries
+        # The leader has to refuse, because a sender that runs an earlier release ignores the keys.
+        if plan.keys and not plan.refusal and not self._controller.state.in_effect(DELETIONS_LEVEL):
+            plan.refusal = (
+                "erasing the newest message of a key needs a finished upgrade of the cluster; upgrade all "
+                "servers, and run `liftbridge cluster upgrade finish`"
+            )
+        return plan
+
+    async def _answer_key(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.KeyOffsets:
+        """Report the newest offsets of a key in the local replica, and the messages that it has set aside."""
+        await self._controller.consensus.wait_applied(question.applied)
+        partition = self._replica(question)
+        if (
+            partition is None
+            or not partition.replica_log.is_open
+            or self._controller.broker not in partition.metadata.isr
+        ):
+            return internal_pb2.KeyOffsets(hindrance="it is not in sync")
+        log = partition.log
+        last = partition.replica_log.high_watermark if partition.leader_role is None else log.next_offset - 1
+        try:
+            offsets = await trio.to_thread.run_sync(_newest_offsets, log, question.key, last)
+            copies = await trio.to_thread.run_sync(log.maintenance.existing_copies)
+        except (OSError, LogError) as error:
+            return internal_pb2.KeyOffsets(hindrance=f"its log cannot be read: {error}")
+        with trio.move_on_after(ERASE_TIMEOUT):  # the newest message may have been acked before its commit
+            while offsets and partition.replica_log.high_watermark < offsets[0]:
+                await partition.waiters.wait()
+        if offsets and partition.replica_log.high_watermark < offsets[0]:
+            return internal_pb2.KeyOffsets(hindrance="the key's newest message is not committed yet")
+        # This is read after the search, during which retention or compaction may have removed the key.
+        return internal_pb2.KeyOffsets(
+            offsets=offsets,
+            set_aside=", ".join(map(str, copies)),
+            removed_end=min(removed_end(log, partition.metadata), partition.replica_log.high_watermark + 1),
+            time=max(partition.replica_log.services.clock(), log.last_timestamp),
+        )
+
+    async def _answer_state(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasureAnswer:
+        """Report the erasure progress of the local replica, or of what is left of a former one."""
+        await self._controller.consensus.wait_applied(question.applied)
+        answer = internal_pb2.ErasureAnswer()
+        with trio.move_on_after(min(question.wait, ERASE_TIMEOUT)):
+            while True:
+                if (partition := self._replica(question)) is not None:
+                    answer.erased, answer.hindrance = self._eraser.state(partition, question.offsets)
+                    answer.confirmed = self._eraser.confirmed(partition)
+                else:
+                    answer.erased, answer.hindrance = self._state_without_replica(question)
+                if answer.erased:
+                    break
+                await self._eraser.wait_changed()
+        return answer
+
+    def _state_without_replica(self, question: internal_pb2.ErasureQuestion) -> tuple[bool, str]:
+        stream = self._controller.state.stream_by_id(decode_stream_id(question.stream_id))
+        if stream is None or self._controller.broker in stream.partitions[question.partition].replicas:
+            return False, ""
+        copy = self._streams.remover.copy_of((stream.stream_id, question.partition))
+        if copy is None or copy.has_erased(stream.partitions[question.partition].erasures):
+            return True, ""
+        return False, copy.defect and f"it keeps a former replica in {copy.directory}, and {copy.defect}"
+
+
+def _newest_offsets(log: Log, key: bytes, last: int) -> list[int]:
+    """Return as many offsets of a key as one erasure can list, the newest first. Blocks."""
+    if not key:
+        return []
+    linked = log.keys is not None and log.keys.newest(key) >= 0
+    return [
+        message.offset for message in islice(stored_messages(log, key, last, 0, linked=linked), MAX_AT_ONCE)
+    ]
+
+
+def _check_keys(log: Log, offsets: Sequence[int], floor: int, plan: internal_pb2.ErasurePlan) -> None:
+    """Add a refusal or keys to a plan, so that no older message takes the place of an erased one. Blocks."""
+    if not (log.options.keyed or log.options.compact):
+        return
+    try:
+        emptied = emptied_keys(log, offsets, plan.high_watermark)
+        plan.refusal = erasure_refusal(log, offsets, emptied, floor) if log.options.keyed else ""
+    except CorruptBatchError as error:
+        plan.refusal = f"the messages of the keys cannot be checked: {error}"
+        return
+    if log.options.compact or log.compacted_end:
+        plan.keys.extend(erased_key(*erasure) for erasure in emptied.items())
+
+
+def _empty_offsets(log: Log, offsets: Sequence[int]) -> list[int]:
+    """Return the offsets at which a log has no message. Damaged ranges count as not empty. Blocks."""
+
+    def has(offset: int) -> bool:
+        try:
+            return log.reader.has(offset)
+        except CorruptBatchError:
+            return True
+
+    return [offset for offset in offsets if not has(offset)]
