@@ -109,11 +109,10 @@ async def erase_messages(
         streams = (await client.metadata([stream, dead])).streams
         times = await _find_letters(client, dead, done) if dead in streams else {}
         letters.found = list(times)
-        # The letter of an older job may be from a deleted stream of the same name, with other messages.
         own = [
             offset
             for offset, time in times.items()
-            if stream in streams and time >= streams[stream].creation_timestamp
+            if _is_own_letter(streams.get(stream), streams[dead], time)
         ]
         for first in range(0, len(own), _OFFSETS_PER_CALL):
             some = own[first : first + _OFFSETS_PER_CALL]
@@ -126,6 +125,11 @@ async def erase_messages(
     except lc.LiftbridgeError as error:  # the erasure itself has still succeeded
         letters.remaining = f"stream {plain(dead)} may have dead letters that are copies: {error}"
     return ErasureReport(stream, [done], letters)
+
+
+def _is_own_letter(stream: lc.StreamInfo | None, dead: lc.StreamInfo, job_time: int) -> bool:
+    """Return false if a letter may be from a deleted stream of the same name, which had other messages."""
+    return stream is not None and max(dead.creation_timestamp, job_time) >= stream.creation_timestamp
 
 
 async def _find_letters(client: lc.Client, dead: str, done: lc.Erasure) -> dict[int, int]:
