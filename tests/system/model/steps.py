@@ -58,6 +58,7 @@ class Scenario:
     Attributes:
         steps: those that have begun, as `[name, arguments]`.
         counts: how often each kind of step had something to act on.
+        erasures: the places and messages that were erased in this stream. Dead letters have no place.
         history: the model after each step, with the time by which the server had reached that state.
     """
 
@@ -67,6 +68,7 @@ class Scenario:
         self.counts = Counter() if counts is None else counts
         self.site = self.stream = self.mirror = self.newest_in_s3 = None
         self.backups = []
+        self.erasures = []
         self.history = []
 
     @property
@@ -95,6 +97,7 @@ class Scenario:
         for each in self.sites.values():
             each.delete_streams()
         self.site, self.mirror, self.newest_in_s3, self.backups = self.sites[site], None, None, []
+        self.erasures = []
         name = f"orders{next(_numbers)}"
         own = {} if encryption is None else {"encryption": encryption}
         self.client.create_stream(name, partitions=partitions, keyed=keyed or None, **own)
@@ -346,9 +349,12 @@ class Scenario:
             return SKIPPED
         place = _choose(list(self.stream.messages), message)
         if self.stream.is_erasable(place):
-            self.site.command(
-                "stream", "delete-message", self.stream.name, place.offset, "--partition", place.partition
+            # Unlike the command, this leaves the dead letters, which must not bring the job back.
+            done = self.client.cluster.delete_message(
+                self.stream.name, place.offset, partition=place.partition
             )
+            assert done.complete
+            self.erasures.append((place, self.stream.messages[place]))
             self.stream.erase(place)
         else:
             with pytest.raises(sync.RpcError, match="newest"):
@@ -361,6 +367,7 @@ class Scenario:
         chosen, name = _choose(self.stream.letters, letter), self.stream.name
         (offset,) = (at for at, each in consumers.read_letters(self.client, name).items() if each == chosen)
         self.site.command("stream", "delete-message", f"{name}.dead", offset)
+        self.erasures.append((None, chosen))
         return self.stream.erase_letter(chosen)
 
     def expire(self, partition=0):
@@ -431,6 +438,17 @@ class Scenario:
         self.backups.append(Backup(made["file"], deepcopy(stream)))
         if s3:
             self.newest_in_s3 = self.backups[-1].stream
+            for older in self.backups[:-1]:
+                if older.address.startswith(f"{target}#"):
+                    self._erase_in(older.stream)
+
+    def _erase_in(self, saved):
+        """A backup to a bucket applies the stream's erasures to all older backups there."""
+        for place, erased in self.erasures:
+            if place is None and erased in saved.letters:
+                saved.erase_letter(erased)
+            elif place is not None and saved.messages.get(place) == erased:
+                saved.erase(place)
 
     def restore(self, backup=None, s3=False, elsewhere=False, rename=False):
         """Replace the stream with an older backup, or with a new one."""
@@ -478,6 +496,7 @@ class Scenario:
     def _continue_with(self, site, stream):
         """Go on with a copy. Whether the copy of a paused partition is paused is not specified."""
         self.site, self.stream, self.mirror, self.newest_in_s3 = site, stream, None, None
+        self.erasures = []
         if not stream.has_own_encryption:
             stream.settings["encryption"] |= site.defaults["encryption"]
         stream.paused &= comparisons.paused_partitions(self.client, stream.name)
