@@ -186,3 +186,28 @@ def test_erasure_clears_the_file_although_no_segment_has_the_message(server, mon
     if other_log == "failing":
         damage, logs = parse(server, path.read_bytes())
         assert not damage and list(logs) == [identity_of((STREAM, 1))]
+
+
+def test_erasure_succeeds_only_once_a_torn_frame_is_gone(server, tmp_path_factory, monkeypatch):
+    """The frame has its log's only entry, and the failing replay of another log keeps the file."""
+
+    def fail(*_):
+        raise OSError(errno.EIO, "bad sector")
+
+    ring = server.write_ahead.open_ring()
+    for partition, value in (1, b"other"), (0, b"1 Old Street".ljust(2000)):
+        server.logs[partition].writer.append(batch([Record(value, 1)]))
+        assert ring.end_frame(ring.begin_frame([server.logs[partition].writer]), 0)
+    copy = shutil.copytree(server.root, tmp_path_factory.mktemp("copy"), dirs_exist_ok=True)
+    with (copy / "write-ahead").open("r+b") as file:
+        os.pwrite(file.fileno(), bytes(512), 2 * PAGE + 1024)
+    with closing(Server(copy)) as restarted, monkeypatch.context() as failing:
+        failing.setattr(write_ahead, "replay", lambda _, key, __: key[1] == 0 or fail())
+        with monkeypatch.context() as patch:
+            patch.setattr(write_ahead, "replace_log_file", fail)
+            log = restarted.open(0)
+            with pytest.raises(OSError, match="bad sector"):
+                log.maintenance.erase([0], DiskBandwidthThrottle(0))
+        log.maintenance.erase([0], DiskBandwidthThrottle(0))
+        assert not any(b"Old Street" in each.read_bytes() for each in copy.rglob("*") if each.is_file())
+        assert list(parse(server, (copy / "write-ahead").read_bytes())[1]) == [identity_of((STREAM, 1))]

@@ -442,18 +442,15 @@ class LogMaintenance:
         """Hold `sync_lock` and the state's lock, while the write-ahead log has no entry of this log."""
         state = self._state
         write_ahead = state.shared.write_ahead
+        key = state.stream_id, state.partition
         while True:
-            self._forget_write_ahead()
+            if write_ahead is not None:
+                write_ahead.forget(key)
             with self._writer.sync_lock, state.lock:
                 state.check_usable()
-                if write_ahead is None or not write_ahead.has_entries((state.stream_id, state.partition)):
+                if write_ahead is None or not write_ahead.has_entries(key):
                     yield
                     return
-
-    def _forget_write_ahead(self) -> None:
-        state = self._state
-        if state.shared.write_ahead is not None:
-            state.shared.write_ahead.forget((state.stream_id, state.partition))
 
     def _truncate(self, offset: int) -> int:
         state = self._state
@@ -660,7 +657,8 @@ class LogMaintenance:
             if keys is not None:
                 of_keys = erase_keys(state, keys, partial(self._rewriting, throttle))
             done = self._erase([offset for offset in offsets if offset < end], throttle)
-            self._forget_write_ahead()  # even if retention or compaction has removed the records
+            if state.shared.write_ahead is not None:  # it keeps records that retention or compaction removed
+                state.shared.write_ahead.erase((state.stream_id, state.partition))
             if of_keys.damaged:
                 done.gone = [offset for offset in done.gone if offset < of_keys.damaged[0]]
             return ErasureResult(

@@ -16,6 +16,7 @@ Invariants:
   it stays in the file until a replay succeeds.
 - While the file may have entries of a log, no segment of that log loses or changes a batch and keeps its
   name. The log calls `forget` before it is opened or truncated. A replay therefore brings nothing back.
+- After `erase`, the file has no bytes of the log, not even in a torn or damaged frame.
 - The manifest has the id of the file from before its first frame until its entries are no longer needed. If
   that file is missing or damaged, the manifest stops trusting every log.
 """
@@ -80,6 +81,8 @@ class WriteAheadLog:
         self._ring: WriteAheadRing | None = None
         self._identities: set[bytes] | None = None  # of the logs with entries; None until the file is read
         self._unreplayed: WriteAheadContent | None = None  # what is still needed of a file without a ring
+        # Whether the file is from an earlier run. Its torn or damaged frames can have bytes of any log.
+        self._is_inherited = True
         self._lock = threading.Lock()  # held while the file is cleared or created
         self._wanted = trio.Event()
 
@@ -165,14 +168,22 @@ class WriteAheadLog:
 
         The caller must hold neither the `sync_lock` nor the state's lock of any log.
         """
-        if not any(map(self.has_entries, keys)):
+        self._clear_if(lambda: any(map(self.has_entries, keys)), keys)
+
+    def erase(self, key: LogKey) -> None:
+        """Like `forget`, but also remove any bytes of the log that are not part of an intact entry."""
+        self._clear_if(lambda: self._is_inherited or self.has_entries(key), [key])
+
+    def _clear_if(self, is_needed: Callable[[], bool], first: Iterable[LogKey]) -> None:
+        """Clear the file if that `is_needed`. An error counts only if it is still needed afterwards."""
+        if not is_needed():
             return
         with self._lock:
             try:
-                if any(map(self.has_entries, keys)):
-                    self._clear(keys)
+                if is_needed():
+                    self._clear(first)
             except OSError:
-                if any(map(self.has_entries, keys)):
+                if is_needed():
                     raise
 
     def clear(self) -> None:
@@ -203,7 +214,7 @@ class WriteAheadLog:
                 self._replay(content, key_of_identity(identity))
             except OSError as error:  # noqa: PERF203 (one bad file must not block the other logs)
                 errors.append(error)
-        if errors and self._identities != set(content.logs):
+        if errors and (self._is_inherited or self._identities != set(content.logs)):
             self._manifest.flush_before_deletion()  # it has to record any damage that the new file hides
             self._reduce(content)
         if errors:
@@ -213,6 +224,7 @@ class WriteAheadLog:
     def _reduce(self, content: WriteAheadContent) -> None:
         """Replace the file with one that has only the entries that are still needed."""
         replace_log_file(self._path, encode_content(content))
+        self._is_inherited = False
         self._manifest.distrust(map(key_of_identity, content.changed))
         self._unreplayed = self._identities = None  # the entries have moved, so they have to be found again
         self._load(content.file_id)
@@ -273,3 +285,4 @@ class WriteAheadLog:
                 self._manifest.flush()
         self._unreplayed = None
         self._identities = set()
+        self._is_inherited = False

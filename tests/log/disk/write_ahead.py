@@ -291,7 +291,7 @@ MUTANTS = {
     "entries are released without a sync": _release_without_sync,
     "a failed sync releases entries": _release_after_failure,
     "a truncation keeps the entries": _keep_entries_of_truncations,
-    "nothing is forgotten": lambda patch: patch(WriteAheadLog, "forget", lambda self, *keys: None),
+    "nothing is forgotten": lambda patch: patch(WriteAheadLog, "_clear_if", lambda *_: None),
     "the manifest keeps the id": lambda patch: patch(
         Manifest, "set_write_ahead_id", lambda self, new: new and setattr(self, "write_ahead_id", new)
     ),
