@@ -27,9 +27,10 @@ from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.connections.own_addresses import Address, AdvertisedAddresses
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.features import NUMBERS_LEVEL
-from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.net.rpc import EncodedGrpcMessages
 from liftbridge.proto import api_pb2
@@ -78,6 +79,8 @@ class MetadataResponseBuilder:
         self._config = config
         self._known: dict[str, _StreamMetadataCache] = {}
         self._encoding = trio.Lock()
+        # The last offset of each partition whose commit was awaited in vain.
+        self._overdue: dict[PartitionKey, int] = {}
         self._external = ExternalAddressTable(own.external)
         # Keyed by this server's advertised address and the client's network, which together determine the
         # addresses in a response.
@@ -175,22 +178,32 @@ class MetadataResponseBuilder:
         """Wait briefly until the followers of replicated streams here know that their messages are committed.
 
         A leader sends its acks before the high watermark. Without this wait, a follower would report a
-        message as not committed to the publisher that has just been promised the opposite.
+        message as not committed to the publisher that has just been promised the opposite. A partition that
+        cannot commit delays only the first call, because clients ask most often during such a failure.
         """
-        streams = (self._state.streams.get(name) for name in names)
-        tails = [
-            (replica, replica.replica_log.newest_offset)
+        streams = filter(None, map(self._state.streams.get, names))
+        tails = {
+            replica: replica.replica_log.newest_offset
             for stream in streams
-            if stream is not None and stream.settings.is_replicated
+            if stream.settings.is_replicated
             for replica in self._streams.of_stream(stream.name)
-            if replica.replica_log.high_watermark < replica.replica_log.newest_offset
-        ]
-        if not tails:
-            return
+            if self._expects_commit(replica, replica.replica_log.newest_offset)
+        }
         with trio.move_on_after(WATERMARK_TIMEOUT):
-            for replica, newest in tails:
-                while replica.state is ReplicaState.FOLLOWING and replica.replica_log.high_watermark < newest:
+            for replica, newest in tails.items():
+                while self._expects_commit(replica, newest):
                     await replica.waiters.wait()
+            return
+        self._overdue = {key: offset for key, offset in self._overdue.items() if self._streams.replica(key)}
+        self._overdue.update((key_of(replica), newest) for replica, newest in tails.items())
+
+    def _expects_commit(self, replica: PartitionReplica, offset: int) -> bool:
+        """Whether a follower is likely to learn within moments that this offset is committed."""
+        return (
+            replica.state is ReplicaState.FOLLOWING
+            and self._overdue.get(key_of(replica), -1) <= replica.replica_log.high_watermark < offset
+            and self._server_id in replica.metadata.isr
+        )
 
     async def _describe_streams(self, names: Sequence[str]) -> list[bytes]:
         """Return the encoded `StreamMetadata` entry of each named stream."""
