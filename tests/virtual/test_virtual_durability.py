@@ -21,8 +21,9 @@ from virtual_cluster.nats_client import nats_subscriber
 from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, form_quiet, start, stop, wait_isr, wait_state
-from virtual_cluster.steps import STREAM
+from virtual_cluster.steps import STREAM, within
 
+from liftbridge.broker.api.metadata_responses import WATERMARK_TIMEOUT
 from liftbridge.client import AckPolicy, StatusCode
 from liftbridge.proto import api_pb2
 
@@ -122,6 +123,39 @@ async def test_metadata_of_a_follower_counts_an_acked_message_as_committed(clust
 
 
 @scenario
+async def test_partition_that_cannot_commit_delays_only_one_request_for_metadata(cluster):
+    await form_quiet(cluster, REQUIRED)
+    await create("s1")
+    await choose_leader(cluster, "s1")
+    cluster.pause("s3")
+    with refused(StatusCode.DEADLINE_EXCEEDED):
+        await send("s1", b"x", ackPolicy=api_pb2.LEADER, timeout=0.2)
+    with within(2 * WATERMARK_TIMEOUT, "the follower has answered five times"):
+        for _ in range(5):
+            assert (await described("s2")).highWatermark == -1
+    cluster.resume("s3")
+
+
+@scenario
+async def test_internal_streams_follow_a_setting_that_is_turned_on_later(cluster):
+    await form_quiet(cluster, {"cursors.stream.partitions": 1})
+    await poll_for((3, 1, "standard"), lambda: copies("s1", "__cursors"))
+    for name in cluster.names:
+        await stop(cluster, name)
+        await start(cluster, name, settings=REQUIRED)
+        await wait_isr(cluster, stream="__cursors")
+    await poll_for(REPLICATED, lambda: copies("s1", "__cursors"))
+
+
+@scenario
+async def test_cursors_with_two_replicas_do_not_need_both(cluster):
+    await form_quiet(
+        cluster, REQUIRED | {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": 2}
+    )
+    await poll_for((2, 1, "standard"), lambda: copies("s1", "__cursors"))
+
+
+@scenario
 async def test_single_copy_is_not_acked(cluster):
     await form_quiet(cluster, REQUIRED, size=5)
     await create("s1")
@@ -210,7 +244,7 @@ async def test_status_names_servers_and_streams_that_escape_the_setting(cluster)
 @scenario
 async def test_unfinished_upgrade_gives_the_copies_and_says_what_is_missing(cluster):
     create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
-    await form_quiet(cluster, REQUIRED)
+    await form_quiet(cluster, REQUIRED | {"cursors.stream.partitions": 1})
     (warning,) = (await create("s1")).warnings
     assert "LEADER acks do not wait" in warning
     assert await copies("s1") == (3, 2, "standard")
@@ -220,6 +254,7 @@ async def test_unfinished_upgrade_gives_the_copies_and_says_what_is_missing(clus
         await create("s1", "explicit", durability="replicated")
     assert not (await status("s1")).upgrade.finished
     await rpc("s1", "FinishUpgrade")
+    await poll_for(REPLICATED, lambda: copies("s1", "__cursors"))
     await edit("s1", durability="replicated")
     assert await copies("s1") == REPLICATED
 

@@ -1,6 +1,6 @@
 """Moves replicas between brokers: away from brokers that are being removed, towards an even distribution, and
 to the replication factor of the internal streams, of replicated streams, of dead letters, and of all streams
-after a recovery of the cluster.
+after a recovery of the cluster. An internal stream that has grown enough also gets its durability here.
 
 Only a few replicas move at a time. The metadata alone determines the next moves (`core/metadata/moves.py`),
 so a new controller continues where the last one stopped. The controller computes them in a thread after each
@@ -101,6 +101,8 @@ class ReplicaReassigner:
                 return  # the server is shutting down
 
     async def _next(self) -> Operation | None:
+        if (edit := self._controller.catalog.replicate_internal_stream()) is not None:
+            return edit
         state = self._controller.state
         factors = missing_replicas(state.streams)
         factors.update(self._own)

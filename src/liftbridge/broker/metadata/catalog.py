@@ -23,6 +23,7 @@ from liftbridge.core.metadata.model import DurabilitySettings, MirrorRecord, Str
 from liftbridge.core.metadata.operations import CreateStreamOperation, DeleteStreamOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement, place
 from liftbridge.core.metadata.state import ClusterState, Outcome
+from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.core.metadata.topology import Topology
 from liftbridge.core.metadata.validation import (
     check_create_stream,
@@ -174,6 +175,15 @@ class StreamCatalog:
         """Return warnings if a new stream is less durable than its creator or this server has asked for."""
         return list(durability.shortfalls(stream, self._durability(stream.name, stream.subject, requested)))
 
+    def replicate_internal_stream(self) -> EditStreamOperation | None:
+        """Return the next edit that gives an internal stream the durability that this server requires."""
+        state = self._state
+        if not (self._config.stream_defaults.is_replicated and state.in_effect(durability.DURABILITY_LEVEL)):
+            return None
+        for stream in durability.internal_streams_to_replicate(state.streams):
+            return EditStreamOperation(stream.name, stream.stream_id, StreamSettings(durability=REPLICATED))
+        return None
+
     def check_creation(
         self,
         *,
@@ -217,14 +227,15 @@ class StreamCatalog:
     ) -> CreateStreamOperation:
         """Return the operation that creates a stream, with its partitions placed on available brokers.
 
-        Every new stream gets its durability here.
+        Every new stream gets its durability here, except the internal ones (`replicate_internal_stream`).
 
         The arguments are those of `create_stream`, which has checked them. Raises MetadataError:
         ALREADY_EXISTS, and the errors of `place_partitions`.
         """
-        settings = replace(settings, durability=self._durability(name, subject, settings))
+        if name not in RESERVED_NAMES:
+            settings = replace(settings, durability=self._durability(name, subject, settings))
         guarantees = durability.guarantees_for(settings, self._config.guarantees_of(settings))
-        if settings.is_replicated and name not in RESERVED_NAMES:  # those have their own replication factors
+        if settings.is_replicated:
             replication_factor = durability.replicas_at_creation(
                 replication_factor, len(self.serving_brokers)
             )

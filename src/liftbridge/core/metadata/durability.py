@@ -9,8 +9,9 @@ Invariants:
   stream a minimum ISR of 1.
 - The controller adds replicas to a stream that has fewer than `least_replicas`, and an operator cannot remove
   any below that number (`moves.py`).
-- A client's new stream is refused rather than created with a single copy. Copies, dead letters and internal
-  streams must not wait for more servers, so they begin with the servers that there are.
+- A client's new stream is refused rather than created with a single copy. Copies and dead letters must not
+  wait for more servers, so they begin with the servers that there are.
+- Nobody can edit an internal stream, so the controller makes it replicated once it has enough replicas.
 
 Tests: tests/core/metadata/test_durability.py, tests/virtual/test_virtual_durability.py.
 """
@@ -23,7 +24,7 @@ from dataclasses import replace
 from liftbridge.core.metadata.model import DurabilitySettings, StreamRecord, StreamSettings
 from liftbridge.core.metadata.validation import dead_letter_namespace
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
-from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, RESERVED_NAMES
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS, REPLICATED
 from liftbridge.util.formatting import counted
@@ -136,6 +137,15 @@ def chosen_durability(requested: str | None, default: str | None, source: Stream
     if source is not None:
         return source.settings.durability
     return REPLICATED if default == REPLICATED else None
+
+
+def internal_streams_to_replicate(streams: Mapping[str, StreamRecord]) -> list[StreamRecord]:
+    """Return the internal streams that a controller with the durability `replicated` has yet to edit.
+
+    One with fewer replicas stays as it is, because a minimum ISR of 2 would stop it during every restart.
+    """
+    internal = filter(None, map(streams.get, sorted(RESERVED_NAMES)))
+    return [each for each in internal if not each.settings.is_replicated and each.fewest_replicas >= REPLICAS]
 
 
 def check_edit(stream: StreamRecord, changes: StreamSettings) -> None:
