@@ -40,6 +40,8 @@ UNCLEAN = {"replaced": [ReplacedMessages(Cause.UNCLEAN_ELECTION, 40, 70)]}
         (REMOVED, Period(5, 15), ALL_OFFSETS, [(5, 15)]),
         (REMOVED, Period(20), ALL_OFFSETS, []),
         (REMOVED, Period(until=90), ALL_OFFSETS, []),
+        (REMOVED, Period(until=20), ALL_OFFSETS, []),
+        (REMOVED, Period(until=15), ALL_OFFSETS, [(EARLIEST, 15)]),
         (LOST, Period(), ALL_OFFSETS, []),
         (LOST, Period(0), ALL_OFFSETS, [(40, 70)]),
         (LOST, Period(until=60), ALL_OFFSETS, [(40, 60)]),

@@ -80,6 +80,7 @@ from liftbridge.client.values import (
     wrong_type,
 )
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.coverage import UncoveredPeriod
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.names import CURSORS_STREAM, STREAM_CREATED_HEADER
@@ -822,17 +823,19 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         """Fetch the current end of each partition, for `_consumer_until`."""
         return await fetch_ends(self._router, stream, self._options.timeout)
 
-    async def _warn_of_uncovered(
+    async def _report_uncovered(
         self,
         stream: str,
-        partition: int,
+        partitions: Sequence[int],
         older: StartPosition | StopPosition,
         newer: StartPosition | StopPosition,
-    ) -> None:
-        """Log what a subscription between two positions would, for a reader that does not open one."""
+    ) -> list[UncoveredPeriod]:
+        """Log and return what subscriptions between two positions would, with one request for all."""
         period = period_between(older, newer)
         offsets = offsets_between(older, newer)
-        await report_uncovered(self._router, stream, [partition], period, self._options.timeout, offsets)
+        return await report_uncovered(
+            self._router, stream, partitions, period, self._options.timeout, offsets
+        )
 
     def _consumer_until(
         self, ends: StreamEnds, group: str, *, start: StartPosition, only: SubscriptionFilter

@@ -23,7 +23,7 @@ from starlette.types import Receive, Scope, Send
 from liftbridge import client as lc
 from liftbridge.admin.reading.time_order import Batches
 from liftbridge.console.export_formats import ExportFormat
-from liftbridge.console.message_model import MessagePosition, uncovered_documents
+from liftbridge.console.message_model import MessagePosition
 from liftbridge.console.messages import MessageQuery
 from liftbridge.console.responses import to_api_error
 from liftbridge.console.tail import ACCESS_CHECK_INTERVAL, send_lines
@@ -70,7 +70,6 @@ class ExportResponse:
     async def _write(self, send: Send) -> None:
         async with AsyncExitStack() as stack:
             sources = {}
-            uncovered = list[lc.UncoveredPeriod]()
             for number in self._query.partitions:
                 subscription = self._query.subscription(self._client, number, self._query.start)
                 try:
@@ -78,16 +77,16 @@ class ExportResponse:
                 except lc.LiftbridgeError as error:
                     self._add_problem(number, error)
                 else:
-                    uncovered += subscription.uncovered
                     sources[number] = await stack.enter_async_context(
                         aclosing(self._found(number, subscription))
                     )
+            uncovered = await self._query.uncovered(self._client, list(sources))
             merged = await stack.enter_async_context(
                 aclosing(in_time_order(sources, reverse=self._query.backward))
             )
             limited = await self._add_all(merged, send)
         end = {"limited": limited, "problems": self._problems, "notes": self._form.notes()}
-        await self._send(send, end={**end, "uncovered": uncovered_documents(uncovered)})
+        await self._send(send, end={**end, "uncovered": uncovered})
 
     async def _add_all(self, merged: Batches, send: Send) -> bool:
         """Add messages to the file, and return whether a limit cut the export short."""

@@ -20,7 +20,7 @@ from operator import itemgetter
 import anyio
 
 from liftbridge import client as lc
-from liftbridge.client import Message, Progress, StartPosition, StopPosition, Timestamp, UncoveredPeriod
+from liftbridge.client import Message, Progress, StartPosition, StopPosition, Timestamp
 from liftbridge.console.message_model import (
     PREVIEW_BYTES,
     MessageFilter,
@@ -73,7 +73,17 @@ class MessageQuery:
         """Subscribe from `start` to the partition's end (or beginning, if backward), with server filters."""
         stop: StopPosition = None if self.backward else "latest"
         only = self.filter.in_server()
-        return client.subscribe(self.stream, partition, start=start, stop=stop, reverse=self.backward, **only)
+        subscription = client.subscribe(
+            self.stream, partition, start=start, stop=stop, reverse=self.backward, **only
+        )
+        subscription._checks_period = False
+        return subscription
+
+    async def uncovered(self, client: lc.Client, partitions: Sequence[int]) -> list[dict[str, object]]:
+        """Return what some partitions lack since the start time. Only the first page says that."""
+        if self.after is not None or self.backward:
+            return []
+        return uncovered_documents(await client._report_uncovered(self.stream, partitions, self.start, None))
 
     def check_partitions(self) -> None:
         """Raise ApiError if the query has too many partitions."""
@@ -109,7 +119,6 @@ class _PartitionScanState:
     """Whether the partition was read to its end."""
     scanned: int = 0
     problem: str = ""
-    uncovered: Sequence[UncoveredPeriod] = ()
 
 
 async def browse(client: lc.Client, query: MessageQuery) -> dict[str, object]:
@@ -121,7 +130,9 @@ async def browse(client: lc.Client, query: MessageQuery) -> dict[str, object]:
         deadline = anyio.current_time() + READ_TIMEOUT
         for number, part in parts.items():
             tasks.start_soon(_read, client, query, number, part, limit, deadline)
-    return _merged(query, parts)
+    page = _merged(query, parts)
+    readable = [number for number, part in parts.items() if not part.problem]
+    return page | {"uncovered": await query.uncovered(client, readable)}
 
 
 async def _read(
@@ -141,8 +152,6 @@ async def _read(
         async with limit:
             try:
                 async with subscription:
-                    if query.after is None and not query.backward:  # later pages start at times of their own
-                        part.uncovered = subscription.uncovered
                     while progress := await subscription.progress():
                         if _take(query, part, progress):
                             return
@@ -187,7 +196,6 @@ def _merged(query: MessageQuery, parts: dict[int, _PartitionScanState]) -> dict[
     document: dict[str, object] = {
         "scanned": sum(part.scanned for part in parts.values()),
         "problems": [{"partition": number, "text": text} for number, text in sorted(problems.items())],
-        "uncovered": uncovered_documents(each for part in parts.values() for each in part.uncovered),
     }
     if None in open_ends:
         # A partition has not responded at all, so it is unknown which message comes first.

@@ -5,7 +5,8 @@ relate offsets to times. Only `find_uncovered` turns that into periods, for all 
 
 | source | its inventory comes from |
 |---|---|
-| a leader or a data directory | `broker/partitions/reading/inventory.py` |
+| a leader | `broker/partitions/reading/inventory.py` |
+| a data directory | `tables/directory_inventory.py` |
 | a backup file | `backup/file_inventory.py` |
 | backups in object storage | `backup/objects/history.py` |
 
@@ -21,6 +22,7 @@ from __future__ import annotations
 
 import enum
 from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
@@ -40,10 +42,14 @@ class Cause(enum.Enum):
     """Why messages are missing. Programs see the name in lower case, and people the value."""
 
     REMOVED = "older messages have been removed, for example by retention or a purge"
-    LOST = "messages were lost to a damaged disk, or removed before a mirror had copied them"
+    LOST = "messages were lost to a damaged disk, or removed before a mirror or a backup had copied them"
     UNCLEAN_ELECTION = "an unclean election or a recovery may have lost messages"
     UNCOMMITTED = "its messages are not committed yet; see `liftbridge cluster status`"
     MIRROR_LAGS = "the stream is a mirror, and had not copied these messages yet"
+    NOT_IN_DIRECTORY = (
+        "the directory is a copy, or its server is stopped or behind, so it may lack later messages; read "
+        "them from a running server"
+    )
     NOT_KEPT = "the kept backups do not reach back that far"
     BETWEEN_BACKUPS = "retention or a purge has removed messages between two backups"
     OVERTAKEN = "retention or a purge has removed messages while the backup was reading"
@@ -70,7 +76,7 @@ class Cause(enum.Enum):
         return cls.__members__.get(label.upper(), cls.LOST)
 
 
-# A period without a start begins with whatever is oldest, so these are not part of it.
+# A period without a start begins with the oldest message. These concern it only if it ends before that one.
 _BEFORE_THE_OLDEST = (Cause.REMOVED, Cause.NOT_KEPT, Cause.RECREATED)
 # A period without an end ends with the source. With these, the read ends earlier than that.
 _CUT_SHORT = (Cause.NOT_READ, Cause.UNCOMMITTED)
@@ -213,7 +219,7 @@ def find_uncovered(
         )
         for cause, after, before in sorted(spans, key=lambda span: span[1:])
         if after < period.until and before > period.since
-        if period.has_start or cause not in _BEFORE_THE_OLDEST
+        if period.has_start or cause not in _BEFORE_THE_OLDEST or before > period.until
     ]
 
 
@@ -232,6 +238,16 @@ class _Timeline:
         after = self._newest_up_to[bisect_right(self._offsets, offsets.start)]
         before = self._oldest_from[bisect_left(self._offsets, offsets.stop)]
         return min(after, before), max(after, before)  # marks contradict each other if a clock was set back
+
+
+def by_partition(
+    periods: Iterable[UncoveredPeriod],
+) -> defaultdict[tuple[str, int], tuple[UncoveredPeriod, ...]]:
+    """Group periods by their stream and partition."""
+    grouped = defaultdict[tuple[str, int], tuple[UncoveredPeriod, ...]](tuple)
+    for period in periods:
+        grouped[period.stream, period.partition] += (period,)
+    return grouped
 
 
 def describe_uncovered(periods: Iterable[UncoveredPeriod]) -> Iterator[tuple[str, list[UncoveredPeriod]]]:

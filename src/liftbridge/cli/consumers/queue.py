@@ -8,7 +8,7 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import asdict, astuple
+from dataclasses import asdict
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -327,7 +327,8 @@ async def _seek(options: argparse.Namespace, client: lc.Client, output: CommandO
         )
     for each in positions:
         output.document(_names(options) | asdict(each) | {"dry_run": options.dry_run})
-    output.table(("PARTITION", "NEXT OFFSET", "DROPPED", "WAITING"), [astuple(each) for each in positions])
+    rows = [(each.partition, each.offset, each.dropped, each.jobs) for each in positions]
+    output.table(("PARTITION", "NEXT OFFSET", "DROPPED", "WAITING"), rows)
     if options.dry_run:
         output.note("nothing was changed (--dry-run)")
 

@@ -18,9 +18,8 @@ Invariant: the output consists of complete messages, each once, in offset order 
 from __future__ import annotations
 
 import argparse
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -139,6 +138,11 @@ async def _subscribe(options: argparse.Namespace, client: lc.Client, output: Com
     several = len(info.partitions if options.all_partitions else partitions) > 1
     merged = len(partitions) > 1 and start != "latest_per_key"
     reading = _PartitionReader(client, options, info, stop, filters)
+    # Only a single forward subscription knows the whole range, and checks its period itself.
+    reading.subscriptions_check_period = not (merged or options.reverse)
+    first: StartPosition = "latest" if isinstance(start, LastNStartPosition) else start
+    older, newer = (stop, first) if options.reverse else (first, stop)
+    check_period = partial(client._report_uncovered, info.name, partitions, older, newer)
     ends: Mapping[int, int] = {}
     if merged or isinstance(start, (int, LastNStartPosition)) or isinstance(stop, int):
         ends = await newest_offsets(client, info, partitions)
@@ -156,8 +160,10 @@ async def _subscribe(options: argparse.Namespace, client: lc.Client, output: Com
             if stop == "latest":
                 reports.start_soon(_note_uncommitted, client, info.name, partitions, output)
             if merged:
-                await reading.print_stored(starts, ends, printer)
+                await reading.print_stored(starts, ends, printer, check_period)
                 starts = reading.live_starts(starts, ends)
+            elif options.reverse:
+                await check_period()
             for number, begin in starts.items():
                 reading.begin(readers, number, begin, printer)
             if options.all_partitions and starts and stop is None and not options.reverse:
@@ -219,6 +225,7 @@ class _PartitionReader:
         self._suspended: dict[int, StartPosition] = {}  # where each read-only partition continues
         self._on_metadata: Callable[[StreamInfo], None] | None = None
         self.subscriptions: list[lc.Subscription] = []
+        self.subscriptions_check_period = True
         self.behind: set[int] = set()  # partitions whose current values have yet to be printed
 
     def progress(self, output: CommandOutput) -> ProgressBar:
@@ -249,9 +256,16 @@ class _PartitionReader:
         return {**found}
 
     async def print_stored(
-        self, starts: Mapping[int, StartPosition], ends: Mapping[int, int], printer: _MessagePrinter
+        self,
+        starts: Mapping[int, StartPosition],
+        ends: Mapping[int, int],
+        printer: _MessagePrinter,
+        on_started: Callable[[], Awaitable[object]],
     ) -> None:
-        """Print the stored messages of several partitions, merged by time."""
+        """Print the stored messages of several partitions, merged by time.
+
+        `on_started` is awaited once each partition has its first message, and before any is printed.
+        """
         reverse = self._options.reverse
         async with AsyncExitStack() as stack:
             sources = {}
@@ -261,13 +275,14 @@ class _PartitionReader:
                 elif _has_stored(start, ends[number]):
                     source = self._messages(number, start, self._end(ends[number]))
                 else:
-                    if self._stop == "latest" or is_time(self._stop):  # so no subscription follows
-                        await self._client._warn_of_uncovered(self._info.name, number, start, self._stop)
                     continue
                 sources[number] = await stack.enter_async_context(aclosing(source))
             merged = await stack.enter_async_context(aclosing(in_time_order(sources, reverse=reverse)))
-            async for batch in merged:
+            batch: Sequence[Message] | None = await anext(merged, None)
+            await on_started()
+            while batch is not None:
                 await self._print(batch, printer)
+                batch = await anext(merged, None)
 
     def live_starts(
         self, starts: Mapping[int, StartPosition], ends: Mapping[int, int]
@@ -354,8 +369,7 @@ class _PartitionReader:
             headers=self._filters.headers,
             on_caught_up=partial(self._mark_caught_up, number) if number in self.behind else None,
         )
-        if floor is not None:
-            subscription._period = replace(subscription._period, since=floor)
+        subscription._checks_period = self.subscriptions_check_period
         async with aclosing(progress_steps(subscription, self.subscriptions)) as steps:
             async for step in steps:
                 batch = step.messages

@@ -8,7 +8,6 @@ warnings. Any other reason for which the restore would fail also fails the dry r
 from __future__ import annotations
 
 import argparse
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import asdict
@@ -29,6 +28,7 @@ from liftbridge.protocol.coverage import (
     LATEST,
     Period,
     UncoveredPeriod,
+    by_partition,
     describe_uncovered,
     find_uncovered,
 )
@@ -227,9 +227,7 @@ async def _dry_run(options: argparse.Namespace, output: CommandOutput) -> None:
         block = await dry_run.plan.read(next_block)
         await _check_cluster(options, output, dry_run.plan)
         await dry_run.read_messages(block, next_block)
-    by_partition = defaultdict[tuple[str, int], list[object]](list)
-    for period in uncovered:
-        by_partition[period.stream, period.partition].append(asdict(period))
+    uncovered_in = by_partition(uncovered)
     rows = []
     for name, stream in dry_run.streams.items():
         subjects = dry_run.plan.subjects_in_backup(name)
@@ -246,7 +244,7 @@ async def _dry_run(options: argparse.Namespace, output: CommandOutput) -> None:
                     "positions": stream.plan.source.count("cursor"),
                     "subject": subjects[0],
                     **more_subjects(subjects),
-                    "uncovered": by_partition[name, number],
+                    "uncovered": list(map(asdict, uncovered_in[name, number])),
                 }
             )
     output.table(("STREAM", "PARTITION", "MESSAGES", "NEXT OFFSET"), rows)

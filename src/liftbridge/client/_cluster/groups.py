@@ -16,7 +16,7 @@ from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client._subscribe.coverage import period_between, report_uncovered
 from liftbridge.client.values import Timestamp, nanoseconds_of
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.coverage import UncoveredPeriod
+from liftbridge.protocol.coverage import UncoveredPeriod, by_partition
 
 ResetTarget = Literal["earliest", "latest"] | int | datetime | Timestamp
 """The message that a group reads next: the oldest one ("earliest"), the next one to be published ("latest"),
@@ -191,18 +191,18 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
         partitions_of = defaultdict[str, list[int]](list)
         for each in response.positions:
             partitions_of[each.stream].append(each.partition)
-        uncovered = defaultdict[tuple[str, int], list[UncoveredPeriod]](list)
         period = period_between(to, None)
+        periods = list[UncoveredPeriod]()
         for name, numbers in partitions_of.items():
-            for part in await report_uncovered(self._router, name, numbers, period, self._options.timeout):
-                uncovered[name, part.partition].append(part)
+            periods += await report_uncovered(self._router, name, numbers, period, self._options.timeout)
+        uncovered = by_partition(periods)
         return tuple(
             ResetPosition(
                 each.stream,
                 each.partition,
                 _optional(each, "before"),
                 each.after,
-                tuple(uncovered[each.stream, each.partition]),
+                uncovered[each.stream, each.partition],
             )
             for each in response.positions
         )

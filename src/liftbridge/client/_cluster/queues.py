@@ -16,6 +16,7 @@ from liftbridge.client._queues.calls import no_queues
 from liftbridge.client._subscribe.coverage import period_between, report_uncovered
 from liftbridge.client.errors import UnsupportedError
 from liftbridge.proto import queue_pb2
+from liftbridge.protocol.coverage import UncoveredPeriod, by_partition
 from liftbridge.protocol.names import QUEUE_SERVICE
 
 _DEAD_JOBS_PAGE_SIZE = 1000
@@ -154,6 +155,8 @@ class QueuePosition:
     """The number of waiting, delayed or running jobs before `offset` that were dropped."""
     jobs: int
     """The number of messages from `offset` on."""
+    uncovered: tuple[UncoveredPeriod, ...] = ()
+    """For a seek to a time, the parts of the period since then that may lack messages."""
 
 
 class ClusterQueueAdminMixin(ClusterMixinBase):
@@ -292,8 +295,14 @@ class ClusterQueueAdminMixin(ClusterMixinBase):
         set_target(request, to)
         response = await self._call_for_queues("SeekQueue", request, timeout)
         numbers = [each.partition for each in response.positions]
-        await report_uncovered(self._router, stream, numbers, period_between(to, None), self._options.timeout)
-        return tuple(dataclass_of(QueuePosition, each) for each in response.positions)
+        period = period_between(to, None)
+        uncovered = by_partition(
+            await report_uncovered(self._router, stream, numbers, period, self._options.timeout)
+        )
+        return tuple(
+            dataclass_of(QueuePosition, each, uncovered=uncovered[stream, each.partition])
+            for each in response.positions
+        )
 
     async def _call_for_queues(self, method: str, request: Any, timeout: float | None) -> Any:
         payload = request.SerializeToString()

@@ -63,12 +63,14 @@ class AllPartitionsSubscription(Subscription):
         self._router.forget(self._spec.stream)
         info = await self._router.stream(self._spec.stream)
         self._known = set(info.partitions)
-        self._reading = dict.fromkeys(info.partitions_with(self._spec.keys))
+        partitions = info.partitions_with(self._spec.keys)
+        self._reading = dict.fromkeys(partitions)
         self._behind = set(self._reading)
         await self._task.__aenter__()
         self._entered = True
         try:
             await self._all_live()
+            await self._check_period(partitions)
         except BaseException:
             await self.__aexit__(None, None, None)
             raise
@@ -162,13 +164,13 @@ class AllPartitionsSubscription(Subscription):
         # With `asked=True`, the subscription uses the cached metadata instead of refetching it for each
         # partition.
         subscription = Subscription(self._router, spec, self._options, self._count_gap, asked=True)
+        subscription._checks_period = False
         if self._catching_up:
             subscription._on_caught_up = partial(self._mark_caught_up, spec.partition)
         try:
             async with subscription:
                 self._reading[spec.partition] = subscription
                 self.deletions_removed |= subscription.deletions_removed
-                self.uncovered += subscription.uncovered
                 self._changed.wake()
                 faults = 0
                 while (messages := await subscription._next_responses()) is not None:

@@ -46,6 +46,8 @@ logger = logging.getLogger("liftbridge.client")
 
 def period_between(older: object, newer: object) -> Period:
     """Return the period between two positions. A position that is not a time leaves its end open."""
+    if older in ("new", "latest"):
+        return Period()  # the read skips the stored messages, so it does not matter which ones are missing
     return Period(
         nanoseconds_of(older) if isinstance(older, (datetime, Timestamp)) else EARLIEST,
         nanoseconds_of(newer) if isinstance(newer, (datetime, Timestamp)) else LATEST,
@@ -104,13 +106,10 @@ async def fetch_inventories(
         reported = []
     found |= {each.partition: Inventory.decode(stream, each) for each in reported if each.next >= 0}
     of_older_servers = [each.partition for each in reported if each.next < 0]
-    if not period.has_start:
-        found |= {number: Inventory(stream, number) for number in of_older_servers}
-    elif of_older_servers:
-        waiting = iter(of_older_servers)
-        async with anyio.create_task_group() as tasks:
-            for _ in of_older_servers[:_MAX_CONCURRENT_PROBES]:
-                tasks.start_soon(probe, waiting)
+    waiting = iter(of_older_servers)
+    async with anyio.create_task_group() as tasks:
+        for _ in of_older_servers[:_MAX_CONCURRENT_PROBES]:
+            tasks.start_soon(probe, waiting)
     unknown = Inventory(stream, 0, replaced=[ReplacedMessages(Cause.UNKNOWN)])
     return [found.get(number) or replace(unknown, partition=number) for number in sorted(partitions)]
 

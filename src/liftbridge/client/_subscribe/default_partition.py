@@ -61,6 +61,7 @@ class DefaultPartitionSubscription(Subscription):
         merged._on_caught_up = self._on_caught_up
         self._merged = await merged.__aenter__()
         self.deletions_removed = merged.deletions_removed
+        self.uncovered = merged.uncovered
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

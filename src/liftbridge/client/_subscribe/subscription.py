@@ -214,7 +214,8 @@ class Subscription:
         self._metadata_is_fresh = asked
         spec = wanted  # the name of the parameter is part of the released API
         self._spec = spec
-        self._period = spec.period  # which a reader narrows if it applies a stop time itself
+        # A reader of several partitions clears this, and checks them all with one request. So does a group.
+        self._checks_period = spec.member is None
         self._options = options
         self._on_gap = on_gap
         self._time_slice = TimeSliceTimer()
@@ -267,21 +268,19 @@ class Subscription:
         if self.deletions_removed and self._spec.is_endless:
             text = "%s: compaction has removed deletions after offset %d; reload any values from before it"
             logger.warning(text, self._name, self.begin)
-        spec = self._spec
         try:
-            if spec.member is None:  # a group checks its period once, when it starts
-                self.uncovered = await report_uncovered(
-                    self._router,
-                    spec.stream,
-                    [spec.partition],
-                    self._period,
-                    self._options.timeout,
-                    spec.offsets,
-                )
+            if self._checks_period:
+                await self._check_period([self._spec.partition])
         except BaseException:
             self.close()
             raise
         return self
+
+    async def _check_period(self, partitions: list[int]) -> None:
+        spec = self._spec
+        self.uncovered = await report_uncovered(
+            self._router, spec.stream, partitions, spec.period, self._options.timeout, spec.offsets
+        )
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
