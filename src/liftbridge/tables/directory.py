@@ -25,7 +25,7 @@ from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log.errors import LogError
 from liftbridge.native._table import PartitionScanCursor
 from liftbridge.protocol.coverage import find_uncovered
-from liftbridge.tables.directory_inventory import inventory_of_files
+from liftbridge.tables.directory_inventory import DirectoryInventory
 from liftbridge.tables.partition_files import PartitionSegmentReader
 
 
@@ -37,9 +37,10 @@ class DataDirectorySource:
         self._now = time.time_ns()  # expiry is evaluated at this time, so all queries see the same rows
         self._ranges: dict[PartitionSegmentReader, range] = {}
         with _table_errors(path):
-            OfflineDirectory.open(path, Purpose.READ)
-            directory, purged, self._stream = _find_stream(path, query.stream)
-            self.shares_subjects = self._stream is not None and self._stream.shares_subjects
+            opened = OfflineDirectory.open(path, Purpose.READ)
+            directory, purged, stream = _find_stream(path, query.stream)
+            self._inventory = DirectoryInventory(opened, query.stream, stream, self._now)
+            self.shares_subjects = stream is not None and stream.shares_subjects
             self.partition_count = len(purged)
             for number in query.chosen(purged):
                 if not (directory / str(number)).is_dir():
@@ -60,8 +61,7 @@ class DataDirectorySource:
             span = PartitionScanCursor(offsets.start, offsets.stop - 1, query.since, query.until)
             with _table_errors(files.directory):
                 if query.period.is_bounded:
-                    inventory = inventory_of_files(query.stream, self._stream, files, self._now)
-                    yield from find_uncovered(inventory, query.period, query.offsets)
+                    yield from find_uncovered(self._inventory.of(files), query.period, query.offsets)
                 for found in files.read(span, self._now):
                     if isinstance(found, range):
                         yield Gap(query.stream, files.number, found.start, found.stop)

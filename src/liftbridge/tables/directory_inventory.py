@@ -1,6 +1,8 @@
 """Takes the inventory of a partition in a data directory, as its leader would.
 
-The files cannot show what other replicas have beyond their end, so that counts as the end of the stream.
+The end of the files counts as the end of the stream only beside a running server whose replica is in sync.
+Any other directory may be old, and is complete only up to a time that its content proves. The times of files
+prove nothing, because a copy has new ones.
 
 Tests: tests/cli/transfer/test_complete_reads.py.
 """
@@ -8,9 +10,11 @@ Tests: tests/cli/transfer/test_complete_reads.py.
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 
-from liftbridge.broker.datadir.manifest import promise_of
+from liftbridge.broker.datadir.manifest import newest_timestamp, promise_of
+from liftbridge.broker.datadir.offline import OfflineDirectory
+from liftbridge.broker.datadir.revision import server_id_in
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.reading.inventory import LogSurvey
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
@@ -22,23 +26,54 @@ from liftbridge.protocol.coverage import Cause, Inventory
 from liftbridge.tables.partition_files import PartitionSegmentReader
 
 
-def inventory_of_files(
-    name: str, stream: StreamRecord | None, files: PartitionSegmentReader, now: int
-) -> Inventory:
-    """Return the inventory at the time `now`. `stream` is None without metadata. Raises OSError, LogError."""
-    unknown = PartitionRecord(files.number, (), (), "", 0, 0)
-    partition = unknown if stream is None else stream.partitions[files.number]
-    stored = files.offsets()
-    offsets = range(min(max(stored.start, partition.purged), stored.stop), stored.stop)
-    survey = LogSurvey(offsets, partial(_first_message, files, now), [now])
-    is_mirror = stream is not None and stream.mirror is not None
-    if is_mirror:  # only its last message shows how far it had copied
-        survey = replace(survey, end_times=[mark.time for mark in survey.marks_before(offsets.stop)])
-    promise = promise_of(files.directory) or ManifestEntry()
-    lost = *promise.accepted, *read_lost_offsets(files.directory)
-    inventory = survey.inventory(name, partition, promise.epochs, promise.committed, lost)
-    inventory.beyond_end = Cause.MIRROR_LAGS if is_mirror else None
-    return inventory
+class DirectoryInventory:
+    """The inventories of one stream in a data directory at the time `now`.
+
+    `stream` is None if the directory is read without its metadata.
+    """
+
+    def __init__(self, directory: OfflineDirectory, name: str, stream: StreamRecord | None, now: int) -> None:
+        self._directory = directory
+        self._name = name
+        self._stream = stream
+        self._now = now
+
+    def of(self, files: PartitionSegmentReader) -> Inventory:
+        """Return the inventory of a partition. Raises OSError and LogError."""
+        unknown = PartitionRecord(files.number, (), (), "", 0, 0)
+        partition = unknown if self._stream is None else self._stream.partitions[files.number]
+        promise = promise_of(files.directory) or ManifestEntry()
+        stored = files.offsets()
+        offsets = range(min(max(stored.start, partition.purged), stored.stop), stored.stop)
+        survey = LogSurvey(offsets, partial(_first_message, files, self._now), [])
+        if promise.committed == stored.stop and promise.timestamp > 0:
+            end_times = [promise.timestamp]  # which is known even if the last message is gone
+        else:
+            end_times = [mark.time for mark in survey.marks_before(stored.stop)]
+        beyond_end = self._beyond_end(partition)
+        if beyond_end is None:
+            end_times.append(self._now)
+        elif beyond_end is Cause.NOT_IN_DIRECTORY and len(partition.replicas) == 1 and self._last_activity:
+            end_times.append(self._last_activity)  # no other server can have stored anything for it by then
+        lost = *promise.accepted, *read_lost_offsets(files.directory)
+        survey = replace(survey, end_times=end_times)
+        inventory = survey.inventory(self._name, partition, promise.epochs, promise.committed, lost)
+        inventory.beyond_end = beyond_end
+        return inventory
+
+    def _beyond_end(self, partition: PartitionRecord) -> Cause | None:
+        if self._stream is not None and self._stream.mirror is not None:
+            return Cause.MIRROR_LAGS
+        is_behind = self._server_id in partition.replicas and self._server_id not in partition.isr
+        return None if self._directory.has_server and not is_behind else Cause.NOT_IN_DIRECTORY
+
+    @cached_property
+    def _server_id(self) -> str:
+        return server_id_in(self._directory.path)
+
+    @cached_property
+    def _last_activity(self) -> int:
+        return newest_timestamp(self._directory.path)
 
 
 def _first_message(files: PartitionSegmentReader, now: int, offsets: range) -> api_pb2.Message | None:

@@ -87,6 +87,12 @@ def promised_logs(data_dir: Path) -> list[Path]:
     return [log_directory(data_dir, key) for key in _current_manifest(data_dir).logs()]
 
 
+def newest_timestamp(data_dir: Path) -> int:
+    """Return the time of the newest message that the manifest knows of in any log, or 0."""
+    manifest = _current_manifest(data_dir)
+    return max([0, *(manifest.promise_of(key).timestamp for key in manifest.logs())])
+
+
 def _current_manifest(data_dir: Path) -> Manifest:
     """Return the manifest, which is read again only if a file has changed."""
     versions = []

@@ -7,7 +7,8 @@ copy or a read-only snapshot. `find_obstacle` says what each kind of command may
 Invariants:
 
 - A command sees all acked messages, says that some may be lost, or fails with a step that works.
-- Only the content of the directory decides that. Whether a server seems to run there changes only the advice.
+- Only the content of the directory decides that. Whether a server seems to run there changes only the advice,
+  and whether a period that reaches beyond the end of the files counts as complete.
 - Opening changes nothing and takes no lock. Changes need the lock, and follow the replay.
 
 The calls block. They raise OfflineDirectoryError and OSError.
@@ -196,7 +197,7 @@ def _has_server(data_dir: Path) -> bool:
     """Guess whether a server is running on a data directory.
 
     This does not try to acquire the directory's lock, because holding it even briefly could make a starting
-    server fail. A wrong guess is harmless: it affects advice, and whether an unfinished write is reported.
+    server fail. A wrong guess affects only advice and notes, such as whether an unfinished write is reported.
     """
     lock = data_dir / LOCK_FILE
     try:
