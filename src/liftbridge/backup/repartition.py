@@ -24,6 +24,7 @@ from liftbridge.broker.stream_state.description import definition_of, settings_i
 from liftbridge.broker.stream_state.messages import stored_form
 from liftbridge.broker.stream_state.state import ExportedStream
 from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.protocol.coverage import Cause
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.subjects import matches
 from liftbridge.util.time_order import in_time_order
@@ -60,6 +61,12 @@ class RepartitioningExporter(StreamExporter):
             self._reporter.note(
                 f"the messages get new offsets, so the cursors, groups, work queues and dead letters of "
                 f"stream {info.name} are not copied; `liftbridge group reset` can start a group at a time"
+            )
+        reported = (await self._inventory(info)).partitions
+        if any(lacked.cause == Cause.LOST.label for each in reported for lacked in each.missing):
+            self._reporter.note(
+                f"stream {info.name} has lost messages. The copy gets new offsets, so reads of it cannot say "
+                "which periods are incomplete; a copy without --partitions keeps that knowledge"
             )
         description = exported.description
         definition = definition_of(description)

@@ -23,6 +23,7 @@ import trio
 from liftbridge import client as lc
 from liftbridge.backup.export import Advance
 from liftbridge.backup.file_format import gap_text
+from liftbridge.backup.file_inventory import BackupFileInventory
 from liftbridge.backup.plan import (
     NextBlock,
     PlannedStream,
@@ -45,7 +46,7 @@ from liftbridge.broker.stream_state.state import ItemKey, by_key, changes, in_ba
 from liftbridge.client._streams.stream_subjects import several_subjects
 from liftbridge.proto import backup_pb2
 from liftbridge.proto.backup_pb2 import State
-from liftbridge.protocol.coverage import Period
+from liftbridge.protocol.coverage import Cause, Period
 from liftbridge.util.formatting import duration_text
 from liftbridge.util.printable import printable
 
@@ -101,6 +102,7 @@ class RestoreDryRun:
         self.plan = RestorePlanner(choices, reporter)
         self.streams: dict[str, RestoredStream] = {}
         self._reporter = reporter
+        self._inventory = BackupFileInventory()
 
     @property
     def messages(self) -> int:
@@ -114,8 +116,10 @@ class RestoreDryRun:
                 period = Period(until=period.until)  # queues may refer to dead letters of any age
             selection = RestoreMessageFilter(period, planned.letters_end, compacted=planned.may_be_compacted)
             self.streams[name] = RestoredStream(planned, selection)
+            self._inventory.add(backup_pb2.Block(stream=planned.source.description))
         await self._begin()
         while not block.HasField("end"):
+            self._inventory.add(block)
             if (stream := self.streams.get(block.messages.stream)) is not None:
                 await self._take_messages(stream, block.messages.partition, block.messages.messages)
             elif (stream := self.streams.get(block.partition_end.stream)) is not None:
@@ -253,21 +257,35 @@ class StreamRestorer(RestoreDryRun):
     async def _store(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
         await self._restore_messages(stream, number, messages)
 
+    async def _advance_to(self, stream: RestoredStream, number: int, end: int, *, is_whole: bool) -> int:
+        """Let a partition continue at `end`, tell it what the backup lacks, and return its next offset."""
+        inventory = self._inventory.of(stream.plan.source.description.name, number)
+        missing = [offsets for cause, offsets in inventory.missing if cause is not Cause.REMOVED]
+        if not is_whole:
+            missing.append(range(inventory.end, end))
+        return await self._restore_messages(stream, number, next_offset=end, missing=missing)
+
     async def _restore_messages(
-        self, stream: RestoredStream, number: int, messages: Sequence[bytes] = (), next_offset: int = 0
+        self,
+        stream: RestoredStream,
+        number: int,
+        messages: Sequence[bytes] = (),
+        next_offset: int = 0,
+        missing: Sequence[range] = (),
     ) -> int:
         return await self._client.cluster.restore_messages(
             stream.name,
             number,
             messages,
             next_offset=next_offset,
+            missing=missing,
             restore_id=stream.restore_id,
             created=stream.created,
             timeout=self._timeout,
         )
 
     async def _end_partition(self, stream: RestoredStream, number: int, next_offset: int) -> None:
-        end_offset = await self._restore_messages(stream, number, next_offset=next_offset)
+        end_offset = await self._advance_to(stream, number, next_offset, is_whole=True)
         if end_offset != next_offset:
             raise BackupError(
                 f"partition {number} of stream {stream.name!r} ends at offset {end_offset}, not "
@@ -291,8 +309,8 @@ class StreamRestorer(RestoreDryRun):
                 reached[item.partition] = max(reached[item.partition], item.cursor + 1)
         for number, end in reached.items():
             if stream.partitions[number].next_offset is None:
-                stream.partitions[number].next_offset = await self._restore_messages(
-                    stream, number, next_offset=end
+                stream.partitions[number].next_offset = await self._advance_to(
+                    stream, number, end, is_whole=False
                 )
 
     # -- state -------------------------------------------------------------------------------------------

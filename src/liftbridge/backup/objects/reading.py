@@ -232,6 +232,7 @@ class ObjectBackupReader:
         """
         manifest, inventories = self.manifest(streams, period, leased=True)
         report([each for inventory in inventories for each in find_uncovered(inventory, period)])
+        missing = {(each.stream, each.partition): each.missing for each in inventories}
         objects_by_partition = [
             # Restored queues may refer to dead letters of any time.
             (each, objects_in(each.objects, Period() if each.stream.endswith(DEAD_LETTER_SUFFIX) else period))
@@ -249,6 +250,9 @@ class ObjectBackupReader:
         contents = prefetched(self._fetch, objects, PREFETCHED_OBJECTS)
         for partition, some in objects_by_partition:
             end = _end_of(partition, some, period)
+            end.removed.extend(partition.overtaken)
+            for _, offsets in missing.get((partition.stream, partition.partition), ()):
+                end.removed.add(first=offsets.start, next=offsets.stop)
             for blocks in self._trimmed(manifest, partition, some, contents):
                 for block in blocks:
                     end.messages += len(block.messages.messages)

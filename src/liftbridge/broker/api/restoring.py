@@ -40,6 +40,7 @@ from liftbridge.broker.config.partition_settings import complete_settings, in_ef
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.partitions.appended_copies import append_copies
+from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.availability import led_elsewhere_error
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
@@ -305,7 +306,15 @@ class RestoreHandler:
         await leader_role.wait_committed()
         if leader_role.ended:
             raise _not_leading(partition)
-        return replica_log.log.next_offset
+        next_offset = replica_log.log.next_offset
+        try:
+            missing = ((each.first, each.next) for each in request.missing)
+            await record_missing(partition, self._controller, missing)
+        except (OSError, LogError, MetadataError) as error:
+            if leader_role.ended:
+                raise _not_leading(partition) from error
+            raise _not_stored(partition, error) from error
+        return next_offset
 
     async def store_state(self, request: cluster_pb2.RestoreStateRequest) -> None:
         """Store consumer state and erasures during a restore. Raises RpcFailedError and MetadataError."""

@@ -19,9 +19,11 @@ Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
+from operator import attrgetter
 
 import trio
 from google.protobuf.message import DecodeError
@@ -43,8 +45,10 @@ from liftbridge.broker.stream_state.messages import decode_stored
 from liftbridge.client.errors import DeadlineExceededError, RpcError, UnavailableError
 from liftbridge.client.lowlevel import GrpcClientCall, GrpcClientConnection
 from liftbridge.core.metadata.model import MirrorDivergenceResult
+from liftbridge.core.offset_ranges import OffsetRanges, joined, overlap
 from liftbridge.log import LogError
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.coverage import LATEST, Cause, Inventory
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GAPS_HEADER
@@ -76,6 +80,7 @@ class _SourceSubscription:
         gap_follows: whether the source has announced a gap. The next message then only gives the
             offset at which the source continues.
         held: the first messages of an append, which are stored together with the rest.
+        lost: the offsets below `lost_known_to` whose messages the source has lost.
     """
 
     source: MirrorSourceStreamClient
@@ -87,6 +92,8 @@ class _SourceSubscription:
     unclean_epoch: int
     gap_follows: bool = False
     held: list[api_pb2.Message] = field(default_factory=list)
+    lost: OffsetRanges = ()
+    lost_known_to: int = 0
 
 
 class MirrorMessageCopier:
@@ -332,8 +339,35 @@ class MirrorMessageCopier:
             while whole and messages[whole - 1].continued:
                 whole -= 1
             reading.held = messages[whole:]
-            await self._target.store(messages[:whole], sum(map(len, encoded)))
+            await self._store(reading, messages[:whole], sum(map(len, encoded)))
         await trio.lowlevel.checkpoint()  # let other tasks run even if more messages are already waiting
+
+    async def _store(
+        self, reading: _SourceSubscription, messages: Sequence[api_pb2.Message], size: int
+    ) -> None:
+        """Store messages, and record which offsets before or between them the source has lost."""
+        first = self._target.next_offset
+        end = messages[-1].offset + 1 if messages else first
+        new = len(messages) - bisect_left(messages, first, key=attrgetter("offset"))
+        lost = await self._lost_in_source(reading, first, end) if new < end - first else ()
+        await self._target.store(messages, size)
+        await self._target.record_missing(lost)
+
+    async def _lost_in_source(self, reading: _SourceSubscription, first: int, end: int) -> OffsetRanges:
+        """Return the offsets in [`first`, `end`) that the source has lost, rather than emptied on purpose."""
+        if first < end and reading.lost_known_to < end:
+            source = reading.source
+            reported = await source.client.cluster._inventories(source.name, [self._number])
+            if not reported:
+                raise UnavailableError.of(
+                    Reason.UNAVAILABLE, "the leader does not say which offsets it lacks"
+                )
+            inventory = Inventory.decode(source.name, reported[0])
+            lost = (offsets for cause, offsets in inventory.missing if cause is Cause.LOST)
+            reading.lost = joined((offsets.start, offsets.stop) for offsets in lost)
+            # A server before release 0.9.0 cannot tell, so it is not asked again.
+            reading.lost_known_to = inventory.end if inventory.end >= 0 else LATEST
+        return overlap(reading.lost, [(first, end)])
 
     def _check_keyed(self, messages: Sequence[api_pb2.Message]) -> None:
         """Raise MirrorError if appends arrive before the mirror has become keyed like its source."""
@@ -355,8 +389,10 @@ class MirrorMessageCopier:
         held = reading.held
         reading.held = []
         if not removed:  # the rest of this append has expired or was erased
-            await self._target.store(held, 0)
+            await self._store(reading, held, 0)
+        lost = () if removed else await self._lost_in_source(reading, self._target.next_offset, offset)
         await self._target.skip_to(offset, removed=removed)
+        await self._target.record_missing(lost)
 
     async def _keep_confirmation(self, reading: _SourceSubscription) -> None:
         """Record that the source's unclean election lost none of the mirror's messages.

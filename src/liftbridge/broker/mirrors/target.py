@@ -20,12 +20,13 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
 from liftbridge.broker.partitions.appended_copies import append_copies
+from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.core.metadata.features import DELETIONS_LEVEL
 from liftbridge.core.metadata.mirror_operations import RecordMirrorCheckOperation
 from liftbridge.core.metadata.model import MirrorDivergenceResult, MirrorRecord
-from liftbridge.core.metadata.stream_operations import GiveUpOffsetsOperation
+from liftbridge.core.offset_ranges import OffsetRanges
 from liftbridge.log import Log
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -120,18 +121,16 @@ class MirrorWriter:
                 self._missed(offset - first)
                 text = "mirror %s lacks offsets %d to %d: the source removed them before they were copied"
                 _logger.warning(text, self.partition, first, offset - 1)
-                await self._record_missed(first, offset)
+                await self.record_missing(((first, offset),))
 
-    async def _record_missed(self, first: int, next_offset: int) -> None:
-        """Record missed offsets as given up, so that reads of their period report them."""
-        stream = self._data.stream
-        metadata = self._data.metadata
-        operation = GiveUpOffsetsOperation(
-            stream.name, stream.stream_id, metadata.id, first, next_offset, metadata.leader_epoch
-        )
+    async def record_missing(self, missing: OffsetRanges) -> None:
+        """Record which of the offsets that were just passed had messages that the mirror could not get."""
+        if not missing:
+            return
+        await self._leading.wait_committed()
+        self.mirror()
         try:
-            if self._controller.state.permits(operation):
-                await self._controller.propose(operation)
+            await record_missing(self.partition, self._controller, missing)
         except MetadataError as error:
             _logger.warning(
                 "mirror %s: readers are not told of these offsets: %s", self.partition, error.text

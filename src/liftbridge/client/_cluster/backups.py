@@ -187,6 +187,7 @@ class ClusterBackupMixin(ClusterMixinBase):
         messages: Sequence[bytes],
         *,
         next_offset: int = 0,
+        missing: Sequence[range] = (),
         restore_id: bytes = b"",
         created: int = 0,
         timeout: float | None = None,
@@ -197,6 +198,7 @@ class ClusterBackupMixin(ClusterMixinBase):
             stream: A stream created by `begin_restore`.
             messages: Encoded `Message`s in offset order.
             next_offset: The partition's next offset, if it does not directly follow the last message.
+            missing: Offsets whose messages the copy lacks. Reads of their period will report them as lost.
             restore_id: The id that was passed to `begin_restore`.
             created: The new stream's `creation_timestamp`, for older servers that ignore `restore_id`.
 
@@ -208,6 +210,7 @@ class ClusterBackupMixin(ClusterMixinBase):
             partition=partition,
             messages=messages,
             next_offset=next_offset,
+            missing=[{"first": each.start, "next": each.stop} for each in missing],
             restore_id=restore_id,
             created=created,
         )
