@@ -39,6 +39,8 @@ class Scene:
     """A stream with its backups, and a period that has all its messages.
 
     Attributes:
+        since: the start of the period, or None for reads that name only its end.
+        data_dir: the directory to read, if that is not the one of `server`.
         times: the timestamp of each message that a complete read returns, by value.
         backup_environment: selects the release that makes the backups, if that is not this one.
     """
@@ -48,8 +50,9 @@ class Scene:
     server: Server = field(init=False)
     console: Console = field(init=False)
     url: str = field(default_factory=lambda: f"s3://bucket/{fresh()}")
-    since: int = field(default_factory=time.time_ns)
+    since: int | None = field(default_factory=time.time_ns)
     until: int = 0
+    data_dir: Path | None = None
     times: dict[str, int] = field(default_factory=dict)
     backup_environment: dict[str, str] = field(default_factory=dict)
 
@@ -87,7 +90,11 @@ class Scene:
 
     @property
     def period(self):
-        return "--from", f"@{self.since}", "--until", f"@{self.until}"
+        return *self.flag("--from", self.since), *self.flag("--until", self.until)
+
+    @staticmethod
+    def flag(name, time):
+        return () if time is None else (name, f"@{time}")
 
 
 # -- Scenes. Each returns the cause that its readers report, by their source, if there is one. --------------
@@ -259,13 +266,17 @@ def committed_after_the_backup(scene):
     return {"file": "not_backed_up"}
 
 
+def start_mirror(scene, source):
+    config = write_sources(scene.directory / "sources.yaml", eu={"servers": [source.address]})
+    scene.server = scene.stack.enter_context(Server(scene.directory / "server", CONFIG | config))
+    cli(scene.server, "mirror", "create", NAME, "--from", "eu")
+
+
 def stopped_mirror(scene):
     """Mirror two messages, stop the mirror, and return the source."""
     source = scene.stack.enter_context(Server(scene.directory / "source"))
     create(source.api(), NAME)
-    config = write_sources(scene.directory / "sources.yaml", eu={"servers": [source.address]})
-    scene.server = scene.stack.enter_context(Server(scene.directory / "server", CONFIG | config))
-    cli(scene.server, "mirror", "create", NAME, "--from", "eu")
+    start_mirror(scene, source)
     scene.publish("a", "b", server=source)
     wait_copied(scene.server, NAME, 2)
     assert scene.server.stop() == 0
@@ -293,6 +304,104 @@ def mirror_that_was_overtaken(scene):
     return dict.fromkeys((*LIVE, "file", "bucket"), "lost")
 
 
+def mirror_of_a_source_with_a_hole(scene):
+    """The erased message also leaves an empty offset, which is no loss."""
+    source = scene.stack.enter_context(Server(scene.directory / "source"))
+    create(source.api(), NAME, **ONE_MESSAGE_SEGMENTS)
+    scene.publish("a", "erased", "b", "lost", "c", server=source)
+    with sync.connect(source.address) as client:
+        client.cluster.delete_message(NAME, [1])
+    discard_segment(source, 3)
+    source.start()
+    start_mirror(scene, source)
+    wait_copied(scene.server, NAME, 5)
+    del scene.times["erased"]
+    scene.until = scene.times["c"]
+    until(lambda: python_subscription(scene)[1])
+    scene.back_up()
+    return dict.fromkeys((*LIVE, "file", "bucket"), "lost")
+
+
+def move_to_another_server(scene, command):
+    """Run `command(original, other)`, and continue with the other server and with backups of its own."""
+    other = scene.stack.enter_context(Server(scene.directory / "other", CONFIG))
+    command(scene.server, other)
+    scene.server, scene.url = other, f"s3://bucket/{fresh()}"
+    scene.back_up()
+
+
+def restore_of_a_file_with_a_hole(scene):
+    causes = offsets_given_up(scene)
+    move_to_another_server(scene, lambda _, other: cli(other, "restore", scene.file))
+    return causes
+
+
+def restore_of_a_hole_between_backups(scene):
+    hole_between_backups(scene)
+    move_to_another_server(scene, lambda _, other: cli(other, "restore", scene.url, *scene.period))
+    return dict.fromkeys((*LIVE, "file", "bucket"), "lost")
+
+
+def restore_of_messages_that_only_a_backup_has(scene):
+    """The newest backup lists an offset as lost, but has its message from an earlier one."""
+    offsets_given_up_after_a_backup(scene)
+    move_to_another_server(scene, lambda _, other: cli(other, "restore", scene.url))
+    return {}
+
+
+def copy_of_a_stream_with_a_hole(scene):
+    causes = offsets_given_up(scene)
+    note = cli(scene.server, "stream", "copy", NAME, fresh(), "--partitions", "2").err
+    assert "has lost messages" in note
+    move_to_another_server(
+        scene,
+        lambda original, other: cli(original, "stream", "copy", NAME, NAME, "--to-server", other.address),
+    )
+    return causes
+
+
+def take_snapshot(scene):
+    """Copy the directory without the times of its files, and read the copy from now on."""
+    assert scene.server.stop() == 0
+    scene.data_dir = scene.directory / "snapshot"
+    shutil.copytree(scene.server.data_dir, scene.data_dir, copy_function=shutil.copy)
+    scene.server.start()
+
+
+def snapshot_within_the_period(scene):
+    scene.start()
+    scene.publish("a", "b")
+    take_snapshot(scene)
+    scene.publish("late")
+    scene.end()
+    assert (
+        noted(cli(None, "subscribe", NAME, "--source", str(scene.data_dir), *scene.period[:2], "--json"))
+        == []
+    )
+    return {"directory": "not_in_directory"}
+
+
+def snapshot_after_the_period(scene):
+    """Only a message in another stream shows that the server outlived the period."""
+    scene.start()
+    scene.publish("a", "b")
+    scene.end()
+    create(scene.server.api(), "other")
+    publish(scene.server.api(), "other", b"later")
+    take_snapshot(scene)
+    return {}
+
+
+def stopped_replica(scene):
+    _, follower = start_cluster(scene)
+    scene.publish("a", "b", ackPolicy=api_pb2.ALL)
+    assert follower.stop() == 0
+    scene.publish("late", ackPolicy=api_pb2.ALL)
+    scene.end()
+    scene.data_dir = follower.data_dir
+    return {"directory": "not_in_directory"}
+
+
 SCENES = [
     nothing_missing,
     removed_before_the_period,
@@ -308,6 +417,14 @@ SCENES = [
     committed_after_the_backup,
     lagging_mirror,
     mirror_that_was_overtaken,
+    mirror_of_a_source_with_a_hole,
+    restore_of_a_file_with_a_hole,
+    restore_of_a_hole_between_backups,
+    restore_of_messages_that_only_a_backup_has,
+    copy_of_a_stream_with_a_hole,
+    snapshot_within_the_period,
+    snapshot_after_the_period,
+    stopped_replica,
 ]
 
 
@@ -334,8 +451,8 @@ def read_table(source, scene):
 
 def subscribe(source, scene, *, reverse=False):
     start, stop = (scene.until, scene.since) if reverse else (scene.since, scene.until)
-    flags = ["--from", f"@{start}", "--to", f"@{stop}", *source_flags(source), *["--reverse"] * reverse]
-    done = cli(scene.server, "subscribe", NAME, *flags, "--json")
+    flags = [*scene.flag("--from", start), *scene.flag("--to", stop), *["--reverse"] * reverse]
+    done = cli(scene.server, "subscribe", NAME, *flags, *source_flags(source), "--json")
     return [each["value"] for each in done.documents], noted(done)
 
 
@@ -352,11 +469,10 @@ def dry_run(source, scene):
 
 
 def python_subscription(scene, **more):
+    start = "earliest" if scene.since is None else Timestamp(scene.since)
     with (
         sync.connect(scene.server.address) as client,
-        client.subscribe(
-            NAME, start=Timestamp(scene.since), stop=Timestamp(scene.until), **more
-        ) as subscription,
+        client.subscribe(NAME, start=start, stop=Timestamp(scene.until), **more) as subscription,
     ):
         return [each.value.decode() for each in subscription], list(map(asdict, subscription.uncovered))
 
@@ -378,6 +494,16 @@ def python_consumer(scene):
 
 def reset_group(scene):
     done = cli(scene.server, "group", "reset", fresh(), "-s", NAME, "--to", f"@{scene.since}", "--json")
+    assert done.documents[0]["uncovered"] == noted(done)
+    return None, noted(done)
+
+
+def seek_queue(scene):
+    group = fresh()
+    with sync.connect(scene.server.address) as client, client.queue(NAME, group=group) as jobs:
+        next(jobs).done()
+    command = "queue", "seek", NAME, "--group", group, "--to", f"@{scene.since}"
+    done = cli(scene.server, *command, "--yes", "--json")
     assert done.documents[0]["uncovered"] == noted(done)
     return None, noted(done)
 
@@ -409,7 +535,14 @@ READERS = {
         python_subscription,
         partial(python_subscription, all_partitions=True),
     ],
-    "from now on": [new_group, python_consumer, reset_group, console_page, console_export, console_reset],
+    "from now on": [
+        new_group,
+        python_consumer,
+        reset_group,
+        console_page,
+        console_export,
+        console_reset,
+    ],
     "file": [read_table, subscribe, restore, dry_run],
     "bucket": [read_table, subscribe, restore, dry_run],
     "directory": [read_table, subscribe],
@@ -439,19 +572,104 @@ def scene(tmp_path, s3):
         yield Scene(tmp_path, stack)
 
 
-@pytest.mark.parametrize("prepare", SCENES, ids=lambda each: each.__name__)
+def name_of(function):
+    return function.__name__
+
+
+def results(scene, kinds):
+    """Yield the kind and the result of each reader of some kinds."""
+    sources = {
+        "file": scene.file,
+        "bucket": scene.url,
+        "directory": str(scene.data_dir or scene.server.data_dir),
+    }
+    for kind in kinds:
+        for reader in READERS[kind]:
+            print(kind, reader)
+            yield kind, reader(sources[kind], scene) if kind in sources else reader(scene)
+
+
+@pytest.mark.parametrize("prepare", SCENES, ids=name_of)
 def test_every_reader_reports_what_is_missing_and_nothing_else(scene, prepare):
     causes = prepare(scene)
-    sources = {"file": scene.file, "bucket": scene.url, "directory": str(scene.server.data_dir)}
     with opened(scene.server.address, allow_changes=True) as scene.console:
-        for kind, readers in READERS.items():
-            for reader in readers:
-                print(kind, reader)
-                check(
-                    scene,
-                    reader(sources[kind], scene) if kind in sources else reader(scene),
-                    causes.get(kind),
-                )
+        for kind, result in results(scene, READERS):
+            check(scene, result, causes.get(kind))
+
+
+@pytest.mark.parametrize("prepare", [removed_before_the_period, purge, offsets_given_up], ids=name_of)
+def test_queue_that_is_moved_to_a_time_reports_the_same(scene, prepare):
+    """It is not among `READERS`, because its worker needs a message, which some scenes lack."""
+    causes = prepare(scene)
+    check(scene, seek_queue(scene), causes.get("from now on"))
+
+
+WITH_AN_END = [kind for kind in READERS if kind != "from now on"]
+
+
+@pytest.mark.parametrize("prepare", [offsets_given_up, snapshot_within_the_period], ids=name_of)
+def test_period_without_a_start_has_the_same_holes(scene, prepare):
+    causes = prepare(scene)
+    scene.since = None
+    for kind, result in results(scene, WITH_AN_END):
+        check(scene, result, causes.get(kind))
+
+
+def test_period_without_a_start_lacks_removed_messages_only_if_it_ends_among_them(scene):
+    causes = purge(scene)
+    scene.since = None
+    removed_at = scene.times.pop("purged")
+    for _, result in results(scene, WITH_AN_END):
+        check(scene, result, None)
+    scene.times, scene.until = {"purged": removed_at}, removed_at
+    for kind, (values, uncovered) in results(scene, WITH_AN_END):
+        assert values in (
+            None,
+            [],
+            ["a"],
+        )  # a reverse read begins at the first message from its start time on
+        check(scene, ([], uncovered), causes[kind])
+
+
+def test_partitions_that_are_read_together_share_one_check_and_one_note(scene, caplog):
+    scene.start(partitions=4, keyed=nullable(True))
+    keys = [b"key %d" % number for number in range(16)]
+    with sync.connect(scene.server.address) as client:
+        for key in keys:
+            client.publish(NAME, b"x", key=key)
+        client.cluster.purge_stream(NAME, everything=True)
+    scene.until = time.time_ns()
+    for flags in (["--from", f"@{scene.since}", "--until-end"], ["--reverse", "--to", f"@{scene.since}"]):
+        done = cli(scene.server, "subscribe", NAME, "--all-partitions", *flags)
+        assert done.err.count("is not covered") == done.err.count("in partitions 0 to 3") == 1
+    for choice in ({"all_partitions": True}, {"keys": keys}):
+        caplog.clear()
+        assert [each["partition"] for each in python_subscription(scene, **choice)[1]] == [0, 1, 2, 3]
+        assert caplog.text.count("is not covered") == 1
+
+
+def test_list_of_lost_offsets_survives_a_rollback(scene):
+    older = released.environment(released.RELEASES["0.8.0"])
+    server = Server(scene.directory / "server", CONFIG, environment=older)
+    scene.server = scene.stack.enter_context(server)
+    create(server.api(), NAME, **ONE_MESSAGE_SEGMENTS)
+    scene.publish("a", "b", "lost", "c", "d")
+    discard_segment(server, 2)
+    for release in ({}, older, {}):
+        command = [*COMMAND, "log", "verify", str(server.data_dir)]
+        verified = subprocess.run(
+            command, env=environment(**release), capture_output=True, text=True, check=True
+        )
+        assert ("lost-offsets" in verified.stdout + verified.stderr) == (release is older)
+        server.environment = release
+        server.start()
+        scene.until = time.time_ns()
+        values, uncovered = subscribe(None, scene)
+        assert values == ["a", "b", "c", "d"]
+        assert [each["cause"] for each in uncovered] == ([] if release is older else ["lost"])
+        if not release:
+            cli(server, "cluster", "upgrade", "hold")
+        assert server.stop() == 0
 
 
 def test_backup_of_a_paused_stream_knows_its_end_and_leaves_it_paused(scene):
