@@ -9,7 +9,7 @@ Tests: tests/cli/transfer/test_complete_reads.py.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import nullcontext, suppress
 
 import trio
@@ -17,6 +17,7 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.reading.availability import confirm_leader
 from liftbridge.broker.partitions.reading.inventory import inventory_of_leader
+from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.features import replicates_paused
@@ -28,6 +29,7 @@ INVENTORY = PeerRequest("partitions.inventory", FetchInventoryRequest, FetchInve
 # A leader answers with what it has after this long, and is waited for a second longer.
 _SURVEY_TIMEOUT = 3.0
 _CATCH_UP_TIMEOUT = 1.0
+_CONFIRM_TOGETHER_TIMEOUT = 1.0
 _MAX_CONCURRENT_SURVEYS = 16
 
 
@@ -74,25 +76,40 @@ class InventoryCollector:
             for number in waiting:
                 # The partition is left out, and reports the cause as a problem of its own.
                 with suppress(RpcFailedError, OSError, LogError):
-                    await self._add(response, request.stream, number)
+                    await self._add(response, request.stream, number, confirmed)
 
         waiting = iter(request.partitions)
         with trio.move_on_after(_SURVEY_TIMEOUT):
+            confirmed = await self._confirm_together(request)
             async with trio.open_nursery() as tasks:
                 for _ in request.partitions[:_MAX_CONCURRENT_SURVEYS]:
                     tasks.start_soon(survey, waiting)
         return response
 
-    async def _add(self, response: FetchInventoryResponse, name: str, number: int) -> None:
+    async def _confirm_together(self, request: FetchInventoryRequest) -> set[ReplicaLog]:
+        """Confirm the leadership of all partitions that are open now, which takes only one round trip.
+
+        If that is slow, each is confirmed by itself later, so that one of them cannot hold up the others.
+        """
+        partitions = (self._streams.partition(request.stream, number) for number in request.partitions)
+        if logs := [each.replica_log for each in partitions if each is not None and each.serves_as_leader]:
+            with trio.move_on_after(_CONFIRM_TOGETHER_TIMEOUT):
+                return set(await logs[0].services.confirmer.confirm(logs))
+        return set()
+
+    async def _add(
+        self, response: FetchInventoryResponse, name: str, number: int, confirmed: Container[ReplicaLog]
+    ) -> None:
         if (partition := self._streams.partition(name, number)) is None:
             return
         opens_log = partition.metadata.paused and replicates_paused(self._state.brokers.values())
         async with self._streams.reading_paused(partition) if opens_log else nullcontext(partition) as leader:
             if leader is None:
                 return
-            await leader.wait_if_starting_as_leader()
-            await confirm_leader(leader)
-            if leader.serves_as_leader:
+            if leader.replica_log not in confirmed:
+                await leader.wait_if_starting_as_leader()
+                await confirm_leader(leader)
+            if leader.serves_as_leader and not leader.cut_off:
                 committed = leader.replica_log.high_watermark + 1
                 inventory = await inventory_of_leader(leader)
                 inventory.encode_into(response.partitions.add(committed=committed))
