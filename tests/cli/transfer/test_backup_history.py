@@ -460,10 +460,11 @@ def test_servers_files_and_directories_say_what_they_do_not_cover(tmp_path):
             ["--from", at(begin), "-a", "--until-end"],
             ["--reverse", "--to", at(begin)],
         ):
-            assert cli(server, "subscribe", name, *flags).err.count("is not covered in partition 0") == 1
+            where = "partitions 0, 1" if "-a" in flags else "partition 0"
+            assert cli(server, "subscribe", name, *flags).err.count(f"is not covered in {where} ") == 1
         for end_flags in (["--until-end"], ["--to", at(end)]):
             said = cli(server, "subscribe", name, "-a", "--from", at(begin), *end_flags).err
-            assert said.count("is not covered in partition 1") == 1  # although it has no message left
+            assert said.count("is not covered in partitions 0, 1 ") == 1  # although 1 has no message left
         assert cli(server, "subscribe", name, "-p", "2", "--from", at(begin), "--until-end").err == ""
 
         done = cli(server, "restore", file, "--as", "copy", "--from", at(middle), "--until", "now")
