@@ -16,6 +16,7 @@ from virtual_cluster.moments import create_unfinished_upgrade
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import (
     STREAM,
+    controller_of,
     leaderships,
     prepare,
     until,
@@ -107,11 +108,11 @@ class Run:
         self.acked = {}
         self.is_publishing = True
 
-    async def start(self, role="other", level=FEATURE_LEVEL, policy="always", **stream):
+    async def start(self, role="other", level=FEATURE_LEVEL, policy="always", size=3, **stream):
         settings = {"streams.sync.policy": policy}
         if level < FEATURE_LEVEL:
             create_unfinished_upgrade(self.cluster.machine("s1").disk.directory, "s1", level)
-        await self.cluster.form(settings)
+        await self.cluster.form(settings, size=size)
         self.leader = await prepare(self.cluster, role, **stream)
         self.others = self.cluster.others(self.leader)
         self.began = world.now()
@@ -182,6 +183,27 @@ async def replace_congested_leader(cluster, cause, **settings):
 @scenario
 async def test_live_leader_hands_over_what_it_has_acked(cluster, cause):
     lost = await replace_congested_leader(cluster, cause)
+    assert not lost, f"{len(lost)} acked messages are lost"
+
+
+@pytest.mark.parametrize("cause", ["stop", "nats-refused", "syncs-hang", "log-syncs-fail"])
+@scenario
+async def test_follower_that_stays_behind_is_not_elected(cluster, cause):
+    """Two of four followers get almost nothing, and an election would prefer one of them."""
+    run = Run(cluster)
+    await run.start(size=5)
+    run.end_congestion()
+    async with cluster.client() as client:
+        controller = await controller_of(client)
+    complete = cluster.others(run.leader, controller)[-1]
+    cluster.network.limit(
+        run.leader, cluster.others(run.leader, controller, complete), BYTES_PER_SECOND / 100
+    )
+    await trio.sleep(1)
+    await run.cause(cause, run.leader)
+    with within(8 if cause == "nats-refused" else 20, "another server leads"):
+        await until(lambda: leaderships(since=run.began))
+    lost = await run.finish()
     assert not lost, f"{len(lost)} acked messages are lost"
 
 

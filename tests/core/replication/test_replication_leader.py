@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from replication_cases import BROKER_EPOCHS, EPOCH, leader, log_of, partition, said
 
+from liftbridge.core.replication.leader import STRAGGLER_TIMEOUT
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.core.replication.messages import (
     BatchInfo,
@@ -390,7 +391,7 @@ def test_delayed_fetch_position_does_not_extend_lease():
 def leader_with_tail():
     """Return a leader that has acked offsets 6 and 7, which its followers lack, and its lease."""
     log = log_of((2, 6))
-    machine = leader(log, ("a", "b", "c"))
+    machine = leader(log, ("a", "b", "c"), now=10.0)
     lease = PartitionLeaderLease(2.0)
     lease.renew(0, 10.0)
     for name in "bc":
@@ -413,6 +414,25 @@ def test_handover_holds_back_acks_until_the_last_one_ends():
     machine.end_handover()
     assert machine.acks(lease, 10.0) == HighestAckableOffsets(8, 5)
     assert machine.lacking_acked("b") == 0 and machine.lacking_acked("c") == 3
+
+
+@pytest.mark.parametrize(
+    ("is_handing_over", "confirmed_by_b", "b_follows", "is_removed"),
+    [(True, 8, True, True), (False, 8, True, False), (True, 7, True, False), (True, 8, False, False)],
+)
+def test_straggler_leaves_the_isr_in_favour_of_a_live_successor(
+    is_handing_over, confirmed_by_b, b_follows, is_removed
+):
+    machine, _ = leader_with_tail()
+    if is_handing_over:
+        machine.begin_handover()
+    machine.handle_fetch(said("b", confirmed_by_b, leader_time=10.0), 10.0)
+    assert machine.propose(10.0) is None
+    later = 10.0 + STRAGGLER_TIMEOUT
+    if b_follows:
+        machine.handle_fetch(said("b", confirmed_by_b, leader_time=later), later)
+    change = machine.propose(later)
+    assert (change and [name for name, _ in change.isr]) == (["a", "b"] if is_removed else None)
 
 
 def test_uncommitted_messages_of_earlier_leaders_count_as_acked():

@@ -405,25 +405,26 @@ class MetadataController:
         MetadataError.
         """
         if is_update:
-            return await self.submit(operation)
-        if self.is_leader or self.consensus.core.leader is not None:
+            await self.submit(operation)
+        elif self.is_leader or self.consensus.core.leader is not None:
             await self.propose(operation)
-            return None
-        try:
-            await self._client.register(operation, CONTROLLER_TIMEOUT)
-        except NotRaftLeaderError:
-            raise _no_controller_error() from None
+        else:
+            try:
+                await self._client.register(operation, CONTROLLER_TIMEOUT)
+            except NotRaftLeaderError:
+                raise _no_controller_error() from None
 
-    async def submit(self, operation: Operation) -> None:
+    async def submit(self, operation: Operation) -> Outcome:
         """Commit an operation like `propose`, but without catching up first, which a slow disk delays.
 
         It is sent only once, and has to be valid whatever this server has yet to apply.
         """
         if self.is_leader:
-            await self.propose(operation)
-            return None
-        with trio.move_on_after(CONTROLLER_TIMEOUT):
-            return await self.ask_controller(PROPOSE, operation.encode())
+            return await self.propose(operation)
+        with trio.move_on_after(CONTROLLER_TIMEOUT), suppress(NotRaftLeaderError):
+            index = await self._client.ask(PROPOSE, operation.encode())
+            await self.consensus.wait_applied(index)
+            return self._state_machine.outcome_at(index)
         raise _no_controller_error()
 
     async def ask_controller(self, kind: PeerRequest[Question, MetadataAnswer], question: Question) -> None:

@@ -275,8 +275,9 @@ class LedPartitionRegistry(SendCycle):
 
     def check_isr(self, followers: PartitionFollowerTracker) -> None:
         """Check soon whether the ISR of a partition has to change."""
-        isr = followers.machine.isr
-        if isr.must_end_epoch or len(isr.committed) != len(followers.partition.metadata.replicas):
+        machine = followers.machine
+        is_complete = len(machine.isr.committed) == len(followers.partition.metadata.replicas)
+        if machine.is_handing_over or machine.isr.must_end_epoch or not is_complete:
             self._isr_to_check[followers.key] = None
             self._isr_changed.set()
 
@@ -294,7 +295,8 @@ class LedPartitionRegistry(SendCycle):
                 candidates: Iterable[PartitionFollowerTracker] = self.partitions.values()
             else:
                 candidates = [self.partitions[key] for key in self._isr_to_check if key in self.partitions]
-            self._isr_to_check.clear()
+            # No event marks the moment at which a follower has become a straggler.
+            self._isr_to_check = {each.key: None for each in candidates if each.machine.is_handing_over}
             proposals = []
             async for followers in in_slices(candidates):
                 with isolated(followers.partition):
@@ -327,10 +329,11 @@ class LedPartitionRegistry(SendCycle):
                     followers.partition.role.advanced()
 
     async def _alter(self, proposals: list[tuple[PartitionFollowerTracker, IsrChange]]) -> None:
+        # A leader that hands over may have a stuck journal, with which `propose` would send nothing.
+        is_handing_over = any(followers.machine.is_handing_over for followers, _ in proposals)
+        propose = self._controller.submit if is_handing_over else self._controller.propose
         try:
-            outcome = await self._controller.propose(
-                AlterIsrOperation(tuple(change for _, change in proposals))
-            )
+            outcome = await propose(AlterIsrOperation(tuple(change for _, change in proposals)))
         except MetadataError as error:
             logger.info("the ISR was not changed yet: %s", error.text)
             results = None
@@ -402,18 +405,26 @@ class PartitionFollowerTracker(FollowerSessions):
         if held_back_acks:
             self.partition.role.advanced()
 
-    def connected_successors(self) -> Set[str]:
-        """Return the followers that could be elected, and whose servers have a link to this one."""
+    def awaited_successors(self) -> Set[str]:
+        """Return the followers that could be elected, without eligible ones that have no link to this server.
+
+        A member of the ISR counts even without a link, because congestion can close that for a moment.
+        """
         if self.machine.retired:
             return frozenset()
-        return self.machine.isr.successors & {follower.link.broker for follower in self._led.links}
+        isr = self.machine.isr
+        return isr.successors & {*isr.maximal, *(follower.link.broker for follower in self._led.links)}
 
     def lacking_acked(self) -> int:
-        """Return how many offsets that may have been acked the slowest connected successor lacks."""
-        return max(map(self.machine.lacking_acked, self.connected_successors()), default=0)
+        """Return how many offsets that may have been acked the awaited successors lack, added up."""
+        return sum(map(self.machine.lacking_acked, self.awaited_successors()))
+
+    def begin_handover(self) -> None:
+        self.machine.begin_handover()
+        self._led.check_isr(self)
 
     def end_handover(self) -> None:
-        """Undo `begin_handover` of the state machine, and send the acks that need no longer wait."""
+        """Undo `begin_handover`, and send the acks that need no longer wait."""
         self.machine.end_handover()
         if not self.machine.retired:
             with isolated(self.partition):

@@ -12,7 +12,8 @@ acks then wait for the commit, and it goes on leading until its successor has al
 | has a failed log, or a task that has raised | `offline_role.py` | withdraws the replica |
 
 A leader that names its successor waits for as long as it takes. The others cannot go on leading, so they wait
-only while their followers are connected and make progress. A leader that reaches none counts as cut off.
+only while their followers make progress. A leader that reaches none counts as cut off. Once one follower has
+everything, those that stay behind leave the ISR, so that they neither delay the change nor win the election.
 
 Invariant: no ack is sent ahead of the commit between the beginning of a handover and its end, or while a
 proposed change of the leader can still be applied (`core/replication/leader.py`).
@@ -56,7 +57,7 @@ class Handover:
         self._partitions = dict.fromkeys(partitions)
         for followers in self._partitions:
             if followers not in before:
-                followers.machine.begin_handover()
+                followers.begin_handover()
         for followers in before:
             if followers not in self._partitions:
                 followers.end_handover()
@@ -66,12 +67,12 @@ class Handover:
         self._lacking = 0
 
     async def wait_for_all_followers(self, led: Callable[[], Iterable[PartitionFollowerTracker]]) -> None:
-        """Hand over the partitions that `led` returns to every connected follower that could be elected.
+        """Hand over the partitions that `led` returns to every follower that could be elected.
 
         Returns when those followers have all acked messages, or have stalled.
         """
         while True:
-            self.set_partitions(followers for followers in led() if followers.connected_successors())
+            self.set_partitions(followers for followers in led() if followers.awaited_successors())
             lacking = sum(followers.lacking_acked() for followers in self._partitions)
             if lacking != self._lacking:
                 self._lacking = lacking
@@ -80,9 +81,8 @@ class Handover:
                 return
             if trio.current_time() >= self._progress_at + STALL_TIMEOUT:
                 logger.warning(
-                    "the followers have stopped copying from this server, so its partitions get new leaders "
-                    "without %d messages that it may have acked with the policy LEADER",
-                    lacking,
+                    "followers have stopped copying from this server, so the new leaders of its partitions "
+                    "may lack messages that it has acked with the policy LEADER"
                 )
                 return
             await trio.sleep(POLL_INTERVAL)

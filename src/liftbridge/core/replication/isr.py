@@ -139,17 +139,20 @@ class IsrTracker:
         basis: LeaderLogState,
         now: float,
         unneeded: Collection[str] = (),
+        leaving: Collection[str] = (),
     ) -> IsrChange | None:
         """Return the change of the ISR that should be proposed; None if there is none or one is in progress.
 
-        The caller proposes it and reports the outcome to `resolve`. The brokers in `unneeded` are not added.
+        The caller proposes it and reports the outcome to `resolve`. The brokers in `unneeded` are not added,
+        and those in `leaving` are removed.
         """
         if self._pending is not None or now < self._not_before:
             return None
         staying = [
             broker
             for broker in self._partition.isr
-            if broker == self._broker or self._stays(followers.get(broker), basis, now)
+            if broker == self._broker
+            or (broker not in leaving and self._stays(followers.get(broker), basis, now))
         ]
         coming = [
             broker

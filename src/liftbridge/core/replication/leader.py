@@ -23,11 +23,13 @@ Invariants:
 - With fewer committed in-sync replicas than the partition requires, nothing is committed.
 - During a handover, and while a proposed change of the leader can still be applied, no message is acked
   before it is committed. `lacking_acked` then only decreases.
+- A handover removes a follower from the ISR only while another member is alive and has all acked messages.
 - After `retire`, nothing is committed, acked, accepted or proposed.
 """
 
 from __future__ import annotations
 
+import math
 import uuid
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -46,6 +48,9 @@ from liftbridge.core.replication.messages import (
     LogView,
 )
 from liftbridge.native._replication import AckLimitTracker, FollowerProgress, LeaderSteadyState
+
+# During a handover, the other followers get this many seconds more than the first to copy the acked messages.
+STRAGGLER_TIMEOUT = 2.0
 
 
 @dataclass(slots=True, unsafe_hash=True)
@@ -117,6 +122,7 @@ class LeaderStateMachine(LeaderSteadyState):
         self._acks = AckLimitTracker(guarantees.unclean_election)
         self._replaceable_epoch = -1
         self._only_sends = False
+        self._handed_over_since = math.inf
         self._count_isr()
         # Give each in-sync replica the full maximum lag to report its first position.
         self.followers = {
@@ -215,6 +221,27 @@ class LeaderStateMachine(LeaderSteadyState):
 
     def end_handover(self) -> None:
         self._handovers -= 1
+        if not self._handovers:
+            self._handed_over_since = math.inf
+
+    @property
+    def is_handing_over(self) -> bool:
+        return self._handovers > 0
+
+    def _stragglers(self, now: float) -> set[str]:
+        """Return the followers that still lack acked messages, well after an in-sync one has got them all.
+
+        They must be out of the ISR, because the controller may elect any member, and commits wait for all.
+        """
+        has_successor = self.is_handing_over and any(
+            not self.lacking_acked(broker) and now - self.followers[broker].followed_at < STRAGGLER_TIMEOUT
+            for broker in self.isr.committed
+            if broker != self.broker
+        )
+        self._handed_over_since = min(self._handed_over_since, now) if has_successor else math.inf
+        if now - self._handed_over_since < STRAGGLER_TIMEOUT:
+            return set()
+        return set(filter(self.lacking_acked, self.followers))
 
     def lacking_acked(self, broker: str) -> int:
         """Return how many offsets that may have been acked a possible successor is not known to have.
@@ -237,7 +264,7 @@ class LeaderStateMachine(LeaderSteadyState):
             self.isr.must_end_epoch = True
 
     def only_send(self) -> None:
-        """Stop committing, acking and changing the ISR, but let the followers copy the rest of the log."""
+        """Stop committing and acking, but let the followers copy the rest of the log."""
         self._only_sends = True
         self._count_isr()
         self._acks.close()
@@ -246,10 +273,13 @@ class LeaderStateMachine(LeaderSteadyState):
 
     def propose(self, now: float, unneeded: Collection[str] = ()) -> IsrChange | None:
         """Return the change of the ISR that should be proposed, if any; see `IsrTracker.propose`."""
-        if self.retired or self._only_sends:
+        if self.retired:
+            return None
+        stragglers = self._stragglers(now)
+        if self._only_sends and stragglers.isdisjoint(self.isr.committed):
             return None
         basis = LeaderLogState(self.high_watermark, self.epoch_start, self._durable)
-        return self.isr.propose(self.followers, basis, now, unneeded)
+        return self.isr.propose(self.followers, basis, now, {*unneeded, *stragglers}, stragglers)
 
     def resolve(
         self, change: IsrChange, outcome: PartitionChangeResult | UnknownProposalOutcome, now: float
