@@ -1032,18 +1032,20 @@ class DescribeReadersResponse(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., cursors: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., incomplete: _Optional[_Iterable[str]] = ..., queues: _Optional[_Iterable[_Union[QueueReader, _Mapping]]] = ..., publishers: _Optional[_Union[StreamPublishers, _Mapping]] = ...) -> None: ...
 
 class ExportStreamRequest(_message.Message):
-    __slots__ = ("stream", "after", "partial", "all_state", "ordered_queues")
+    __slots__ = ("stream", "after", "partial", "all_state", "ordered_queues", "known_pieces")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_FIELD_NUMBER: _ClassVar[int]
     ALL_STATE_FIELD_NUMBER: _ClassVar[int]
     ORDERED_QUEUES_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_PIECES_FIELD_NUMBER: _ClassVar[int]
     stream: str
     after: bytes
     partial: bool
     all_state: bool
     ordered_queues: bool
-    def __init__(self, stream: _Optional[str] = ..., after: _Optional[bytes] = ..., partial: bool = ..., all_state: bool = ..., ordered_queues: bool = ...) -> None: ...
+    known_pieces: bytes
+    def __init__(self, stream: _Optional[str] = ..., after: _Optional[bytes] = ..., partial: bool = ..., all_state: bool = ..., ordered_queues: bool = ..., known_pieces: _Optional[bytes] = ...) -> None: ...
 
 class StreamCursor(_message.Message):
     __slots__ = ("cursor_id", "partition", "offset")
