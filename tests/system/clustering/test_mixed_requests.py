@@ -45,14 +45,18 @@ def servers(request, tmp_path_factory):
     made = SecuredServers(directory, 3, config | NO_FAILOVER)
     made.access = SimpleNamespace(context=files.context("somebody"), token=token)
     made[0].environment = released.environment(released.RELEASES[request.param])
+    made.release = request.param
     with made:
         yield made
 
 
-def check_unknown_figures(cluster, name):
+def check_unknown_figures(cluster, name, release):
     """What the released server cannot report is unknown, and not zero."""
     readers = cluster.readers(name)
     count = cluster.contents([name])[name, 0].messages
+    if release >= "0.8.0":
+        assert not readers.publishers_incomplete and None not in (count, cluster.status().broker("s0").disk)
+        return
     (reason,) = readers.publishers_incomplete
     assert "too old" in reason
     if name == "old-leads":
@@ -80,7 +84,7 @@ def test_commands_reach_a_leader_of_the_other_version(servers, name):
         assert [each.removed for each in cluster.purge_stream(name, before_offset=1)] == [1]
         assert sorted(cluster.delete_message(name, 3).erased_on) == ["s0", "s1", "s2"]
         assert not any(broker.problems for broker in cluster.status().brokers)
-        check_unknown_figures(cluster, name)
+        check_unknown_figures(cluster, name, servers.release)
 
         with client.consumer(name, streams=[name], start="earliest") as messages:
             assert next(messages).offset == 1
