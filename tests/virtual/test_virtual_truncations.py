@@ -1,11 +1,13 @@
 """A replica that truncates messages keeps them, and says so in its log, its metrics and the status."""
 
+import math
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
 import trio
-from virtual_cluster.calls import create, poll, reassign, rpc, send_all
+from virtual_cluster.calls import create, poll, reassign, rpc, send, send_all
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, form_quiet, log_of, restart, start, stop, wait_isr
 from virtual_cluster.steps import STREAM, wait_healthy
@@ -55,6 +57,29 @@ async def lose_tails(cluster, streams, fault):
     if fault == "killed":
         await start(cluster, "s1")
     await wait_isr(cluster)
+
+
+@scenario
+async def test_unacked_tail_after_a_transfer_is_not_reported_as_lost(cluster):
+    async def keep_sending():
+        while True:
+            cluster.tasks.start_soon(partial(send, "s1", bytes(10_000), timeout=60, ackPolicy=api_pb2.LEADER))
+            await trio.sleep(0.05)
+
+    await form_quiet(cluster)
+    await create("s1", STREAM, replicationFactor=3)
+    await choose_leader(cluster, "s1", STREAM)
+    cluster.network.delay("s1", ["s2", "s3"], 0.2)
+    cluster.network.limit("s1", ["s2", "s3"], 100_000)
+    async with trio.open_nursery() as tasks:
+        tasks.start_soon(keep_sending)
+        await poll(lambda: "stopped leading" in log_of("s1"))
+        tasks.cancel_scope.cancel()
+    cluster.network.limit("s1", ["s2", "s3"], math.inf)
+    cluster.network.delay("s1", ["s2", "s3"], 0)
+    await wait_isr(cluster)
+    assert f"{STREAM}/0: truncating the log" in log_of("s1")
+    assert [truncated(cluster, name) for name in cluster.names] == [[0, 0, 0, 0]] * 3
 
 
 @pytest.mark.parametrize("fault", ["killed", "cut-off"])

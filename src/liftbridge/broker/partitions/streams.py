@@ -378,6 +378,9 @@ class ReplicaManager:
             for result in outcome.results:
                 if result.partition is not None:
                     changed[result.stream_id].add(result.partition_id)
+                    key = result.stream_id, result.partition_id
+                    if result.handed_over_epoch and (replica := self.replica(key)) is not None:
+                        replica.replica_log.last_transfer = result.handed_over_epoch, index
             for stream_id, partition_ids in changed.items():
                 stream = self._state.stream_by_id(stream_id)
                 if stream is not None:

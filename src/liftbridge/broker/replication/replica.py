@@ -56,6 +56,7 @@ class ReplicatedLog(Protocol):
     metadata: PartitionRecord
     high_watermark: int
     erasures_before: int
+    last_transfer: tuple[int, int]
 
     @property
     def may_have_missed_deletions(self) -> bool: ...

@@ -3,7 +3,8 @@
 The verdict (`judge_truncation` in `core/replication/verdict.py`) says which messages are at stake. Those are
 never routine. Either an unclean election has given up committed messages, or they are the tail of a former
 leader, which may have acked them with the policy `LEADER`. Any replica with such a tail reports it, because
-the former leader may never return.
+the former leader may never return. The exception is a tail that a transfer has left behind: the successor has
+everything that was acked (`handover.py`), and the publishers of the rest send it again.
 
 Invariants:
 - Every truncation that a leader asks for goes through `TruncationReporter.truncate`.
@@ -80,7 +81,8 @@ class TruncationReporter:
         cut = log.maintenance.truncate if isinstance(action, TruncateLogAction) else log.maintenance.begin_at
         text = f"{partition}: truncating the log at offset {action.offset}; it ended at {log.next_offset}"
         kept = await trio.to_thread.run_sync(log.maintenance.set_aside, action.offset)
-        if kept is None or not any(action.loss):
+        follows_transfer = partition.last_transfer == (log.last_epoch, partition.metadata.leader_epoch)
+        if kept is None or not (action.loss.committed or (action.loss.tail and not follows_transfer)):
             logger.info("%s", text)
             if kept is not None:
                 logger.info(KEPT_ASIDE, partition, "the truncated messages", kept)

@@ -89,12 +89,15 @@ class PartitionChangeResult:
     Attributes:
         partition: its state after the operation; None if it does not exist.
         refusal: why it did not change; None if it did.
+        handed_over_epoch: the leader epoch that it has ended with a transfer, which keeps everything that was
+            acked; otherwise 0.
     """
 
     stream_id: uuid.UUID
     partition_id: int
     partition: PartitionRecord | None
     refusal: PartitionChangeRefusal | None = None
+    handed_over_epoch: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,7 +297,10 @@ class PartitionChangeSet:
                 running_for_move=True
             )
         self._put(stream, changed)
-        return PartitionChangeResult(change.stream_id, change.partition, changed)
+        # Earlier releases may change a live leader without its consent.
+        is_transfer = isinstance(change, LeaderChange) and partition.leader and self._impaired_transfer
+        ended = partition.leader_epoch if is_transfer else 0
+        return PartitionChangeResult(change.stream_id, change.partition, changed, handed_over_epoch=ended)
 
     def _refusal(
         self, change: PartitionChange, stream: StreamRecord, partition: PartitionRecord

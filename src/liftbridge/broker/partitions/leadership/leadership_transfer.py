@@ -54,6 +54,7 @@ from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
@@ -187,9 +188,11 @@ class LeadershipTransfer:
         key = change.stream_id, change.partition
         if (followers := self._led.get(key)) is not None:
             return not followers.machine.lacking_acked(change.leader)
-        # A replica that is about to lead could ack messages before the change is applied.
-        replica = self._streams.replica(key)
-        return replica is None or replica.metadata.paused or replica.offline_role is not None
+        # A replica that is about to lead could ack messages before the change is applied, and one that has
+        # failed withdraws by itself. Only older releases keep the logs of a paused partition closed.
+        partition = self._partition(change)
+        is_paused = partition is not None and partition.paused
+        return is_paused and not replicates_paused(self._controller.state.brokers.values())
 
     async def wait_handed_over(self, changes: Sequence[LeaderChange]) -> None:
         """Wait until the successors have all acked messages. The partitions must be in a `Handover`."""

@@ -118,6 +118,7 @@ class ReplicaLog(ReplicaProgress):
             messages are removed or changed.
         sync_times, commit_times: when offsets were synced here, and committed here as the leader.
         erasures_before: how many erasures were complete on all replicas when this log was last empty.
+        last_transfer: the leader epochs before and after the last transfer that this replica has seen.
         clean_before: `DeletionAgreement.clean` when this log was last empty.
         recorded: the high watermark that the manifest has, or None if the entry must be rewritten regardless.
         on_cleanable: called when an append begins a new segment, or the leader's log starts later. The
@@ -138,6 +139,7 @@ class ReplicaLog(ReplicaProgress):
         "counts",
         "directory",
         "erasures_before",
+        "last_transfer",
         "log_version",
         "on_cleanable",
         "outdated",
@@ -185,6 +187,7 @@ class ReplicaLog(ReplicaProgress):
         self.role = ReplicaRole()
         self.log_version = object()
         self.erasures_before = self.clean_before = 0
+        self.last_transfer = 0, 0
         self.outdated = False
         self.removal_due_ns = 0
         self.on_cleanable: Callable[[], None] | None = None
