@@ -70,13 +70,16 @@ class Member:
 
 
 @asynccontextmanager
-async def replicated_stream(cluster, config=None, *, size=3, **settings):
+async def replicated_stream(cluster, config=None, *, size=3, replicas=(), **settings):
     """Yield a client of a stream with five messages, which `LEADER` leads and `FOLLOWER` follows."""
     await cluster.form({"clustering.leader.rebalance.enabled": False} | (config or {}), size=size)
     await wait_healthy(cluster)
     assert await servers.controller(cluster) == CONTROLLER
     async with cluster.client(CONTROLLER) as client:
         await client.create_stream(STREAM, **{"replication_factor": size} | settings)
+        if replicas:
+            await reassign(CONTROLLER, replicas)
+            await servers.wait_isr(cluster, *replicas)
         await servers.choose_leader(cluster, LEADER)
         await publish(5)
         yield client
@@ -277,9 +280,8 @@ async def test_member_gets_no_uncommitted_message_of_its_follower(cluster):
 
 @scenario
 async def test_member_reads_again_what_an_unclean_election_has_replaced(cluster):
-    async with replicated_stream(cluster, size=5, replication_factor=3, min_isr=1) as client:
-        await reassign(CONTROLLER, [LEADER, FOLLOWER, "s4"])
-        await servers.choose_leader(cluster, LEADER)
+    settings = {"replicas": [LEADER, FOLLOWER, "s4"], "replication_factor": 3, "min_isr": 1}
+    async with replicated_stream(cluster, size=5, **settings) as client:
         member = await member_at_follower(cluster)
         await servers.stop(cluster, "s4")
         await send(LEADER, b"lost")
