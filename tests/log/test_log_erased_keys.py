@@ -4,7 +4,8 @@ import pytest
 from compaction_helpers import UNTHROTTLED, keyed, open_compacted, stored
 from log_helpers import read_all, read_all_reverse
 
-from liftbridge._log import hashes_of_key
+from liftbridge._log import ErasedKeys, hashes_of_key
+from liftbridge.core.metadata.erasures import WHOLE_KEY
 
 
 @pytest.fixture
@@ -26,6 +27,14 @@ def test_key_is_erased_up_to_an_offset(log, last, left, newest):
     assert list(stored(log.directory)) == left
     log.hide(())
     assert log.keys.newest(b"ann") == newest
+
+
+def test_records_of_the_metadata_become_a_sorted_set():
+    entries = [(9, 2**64 - 1, 1), (4, 7, 8), (-1, 5, 5), (2, 7, 8), (4, 7, 8)]
+    keys = ErasedKeys(b"".join(WHOLE_KEY.pack(*entry, time) for time, entry in enumerate(entries)))
+    assert keys.entries == ErasedKeys(entries).entries == ((2, 7, 8), (4, 7, 8), (9, 2**64 - 1, 1))
+    assert [(len(each), each.last) for each in map(keys.below, (2, 9, 10))] == [(0, -1), (2, 4), (3, 9)]
+    assert ErasedKeys().entries == ErasedKeys(b"").entries == ()
 
 
 def test_key_with_the_same_stored_hash_is_kept(log):

@@ -36,6 +36,8 @@ _NOTE_NAME = "erased"
 _MAGIC = b"LBERASED"
 _KEYS_NOTE_NAME = "erased-keys"
 _KEYS_MAGIC = b"LBERKEYS"
+# Releases before 0.9.0 have at most this many keys, and digest them as text. Their notes stay valid.
+_MAX_KEYS_AS_TEXT = 2000
 
 
 @dataclass
@@ -90,8 +92,8 @@ def erase_records(
 
 def unerased_keys(log: LogState, end: int) -> ErasedKeys | None:
     """Return the keys that are erased up to an offset below `end`, unless no file has them. Blocks."""
-    keys = ErasedKeys(each for each in log.erased_keys.entries if each[0] < end)
-    if not keys.entries or read_number(log.directory / _KEYS_NOTE_NAME, _KEYS_MAGIC) == _digest(keys):
+    keys = log.erased_keys.below(end)
+    if not keys or read_number(log.directory / _KEYS_NOTE_NAME, _KEYS_MAGIC) == _digest(keys):
         return None
     return keys
 
@@ -102,16 +104,20 @@ def last_doubtful(offsets: Sequence[int], keys: ErasedKeys | None, end: int) -> 
     A key that had a message in the log can be there at any offset. For other keys, later copies are spared,
     because erasing any key would otherwise delete those of all partitions. The operator is told of them.
     """
-    ends_of_keys = {last for last, *_ in keys.entries} if keys is not None else set()
-    return max([-1, *offsets, *ends_of_keys]) if ends_of_keys.isdisjoint(offsets) else end
+    if keys is None:
+        return max(offsets, default=-1)
+    return max([keys.last, *offsets]) if set(offsets).isdisjoint(_last_offsets(keys)) else end
+
+
+def _last_offsets(keys: ErasedKeys) -> Sequence[int]:
+    return keys.numbers[::3]
 
 
 def erase_keys(log: LogState, keys: ErasedKeys, compaction: Callable[[int], CompactionRun]) -> ErasureResult:
     """Erase the records of these keys, like `erase_records`. `damaged` gets the first offsets of segments."""
     done = ErasureResult()
-    last = max(offset for offset, *_ in keys.entries)
-    run = compaction(last)
-    for sealed in takewhile(lambda each: each.base_offset <= last, run.sealed):
+    run = compaction(keys.last)
+    for sealed in takewhile(lambda each: each.base_offset <= keys.last, run.sealed):
         try:
             run.spend(sealed.size)
             if offsets := offsets_of_erased(sealed.open(), keys):
@@ -132,7 +138,8 @@ def forget_erased_keys(directory: Path) -> None:
 
 
 def _digest(keys: ErasedKeys) -> int:
-    return xxh64(repr(keys.entries).encode()) >> 1
+    is_short = len(keys) <= _MAX_KEYS_AS_TEXT
+    return xxh64(repr(keys.entries).encode() if is_short else keys.numbers.tobytes()) >> 1
 
 
 def sealed_early(log: LogState, segments: SegmentSnapshot) -> int:
@@ -142,13 +149,14 @@ def sealed_early(log: LogState, segments: SegmentSnapshot) -> int:
     with a low retention limit.
     """
     erased = log.erased
-    keys = log.erased_keys.entries
+    keys = log.erased_keys
     size = segments.active.end
     count = 0
     for sealed in reversed(segments.sealed):
         size += sealed.size
         has_erased = bisect_left(erased, sealed.base_offset) < bisect_left(erased, sealed.next_offset)
-        has_erased = has_erased or any(sealed.base_offset <= last < sealed.next_offset for last, *_ in keys)
+        if not has_erased and keys.last >= sealed.base_offset:
+            has_erased = any(sealed.base_offset <= last < sealed.next_offset for last in _last_offsets(keys))
         if not has_erased or size > log.options.segment_bytes:
             break
         count += 1

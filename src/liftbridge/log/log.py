@@ -197,14 +197,16 @@ class Log(LogOffsets):
         finally:
             state.lock.release()
 
-    def hide(self, offsets: tuple[int, ...], purged: int = 0, keys: Collection[tuple[int, ...]] = ()) -> None:
+    def hide(
+        self, offsets: tuple[int, ...], purged: int = 0, keys: bytes | Collection[tuple[int, ...]] = ()
+    ) -> None:
         """Set the offsets (ascending) and the `ErasedKeys` that reads skip. The files do not change.
 
         The key table ignores these records too, and those below `purged`.
         """
         state = self._state
         state.erased = offsets
-        if keys or state.erased_keys.entries:
+        if keys or state.erased_keys:
             state.erased_keys = ErasedKeys(keys)
         if state.keys is not None:
             state.keys.hide(purged, offsets, state.erased_keys)

@@ -462,7 +462,7 @@ class LogMaintenance:
                 return state.segments.active.next_offset
         with self._replacing_end():
             writer.open_active()
-            if any(last >= offset for last, *_ in state.erased_keys.entries):
+            if state.erased_keys.last >= offset:
                 forget_erased_keys(state.directory)
             if keys is not None:
                 keys.undo(offset)

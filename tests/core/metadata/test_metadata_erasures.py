@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from types import SimpleNamespace
 
 import pytest
 from metadata_cases import copy_of
@@ -17,6 +18,7 @@ from liftbridge.core.metadata.erasures import (
     MAX_REMEMBERED,
     WHOLE_KEY,
     erased_keys,
+    has_room_for_keys,
     revision,
 )
 from liftbridge.core.metadata.features import ERASED_IDS_LEVEL, ERASURE_HISTORY_LEVEL, level_of
@@ -108,7 +110,13 @@ def test_forgotten_erasures_and_their_keys_stay_on_record():
     erase_with_history(state, range(1500, 2500), 1500, keys=(ERASED_KEY.pack(1500, 7, 8),))
     found = erase(state, range(2500, 3500), confirmed=2500)
     assert [offset for (offset,) in EARLIER_OFFSET.iter_unpack(found.earlier)] == list(range(500, 2500))
-    assert (found.forgotten, found.keys, erased_keys(found)) == (2500, (), [(1500, 7, 8)])
+    assert (found.forgotten, found.keys, erased_keys(found)) == (2500, (), WHOLE_KEY.pack(1500, 7, 8, 0))
+
+
+@pytest.mark.parametrize(("partitions", "expected"), [(0, True), (511, True), (512, False)])
+def test_record_of_keys_is_limited_for_the_whole_cluster(partitions, expected):
+    partition = SimpleNamespace(erasures=ErasedOffsetList(whole_keys=bytes(1 << 20)))
+    assert has_room_for_keys([SimpleNamespace(partitions=[partition])] * partitions) is expected
 
 
 @pytest.mark.parametrize("last", [-1, 41])
@@ -119,7 +127,8 @@ def test_key_is_erased_without_a_message(last):
         found == erase_with_history(state, whole_keys=key) == ErasedOffsetList(end=last + 1, whole_keys=key)
     )
     later = erase_with_history(state, whole_keys=WHOLE_KEY.pack(50, 7, 8, 100))
-    assert (erased_keys(later), revision(found), revision(later)) == ([(50, 7, 8)], 1, 2)
+    assert erased_keys(later) == key + WHOLE_KEY.pack(50, 7, 8, 100)
+    assert (revision(found), revision(later)) == (1, 2)
 
 
 @pytest.mark.parametrize("keys", [b"?", WHOLE_KEY.pack(-2, 1, 1, 1), WHOLE_KEY.pack(2**63 - 1, 1, 1, 1)])

@@ -116,8 +116,12 @@ class _StreamErasures:
     def times(self) -> ErasedKeys:
         """Return the erased keys of all partitions, with times in place of offsets. The result is kept."""
         if self._times is None:
-            keys = (key for partition in self.partitions.values() for key in partition.keys)
-            self._times = ErasedKeys({(time, *hashes) for _, *hashes, time in keys if time > 0})
+            # Each partition has its own time for a key, and the latest covers the others.
+            latest = dict[tuple[int, ...], int]()
+            for partition in self.partitions.values():
+                for key in partition.keys:
+                    latest[key[1:3]] = max(key[3], latest.get(key[1:3], 0))
+            self._times = ErasedKeys((time, *hashes) for hashes, time in latest.items() if time > 0)
         return self._times
 
 
@@ -134,12 +138,12 @@ class ErasedMessageFilter:
         own = stream.partitions.get(number, _PartitionErasures())
         self._offsets = own.offsets
         self._first_offset = own.first_offset
-        self._keys = ErasedKeys({key[:3] for key in own.keys if key[0] >= 0})
+        self._keys = ErasedKeys(key[:3] for key in own.keys)
         # Where the partition has its own record of an erasure, that is exact.
         exact = {key[1:3] for key in own.keys if key[3]}
         self._removed_keys = ErasedKeys(key for key in stream.times().entries if key[1:] not in exact)
         later = [*successors, stream] if partition.truncations < own.truncations else successors
-        self._later_keys = [times for each in later if (times := each.times()).entries]
+        self._later_keys = [times for each in later if (times := each.times())]
         self._inherited = {
             message
             for each in successors
@@ -159,7 +163,7 @@ class ErasedMessageFilter:
 
     def may_concern(self, stored: backup_pb2.StoredObject) -> bool:
         """Return whether an object may have an erased message, so that its messages must be parsed."""
-        has_keys = self._keys.entries or self._removed_keys.entries or self._later_keys
+        has_keys = self._keys or self._removed_keys or self._later_keys
         return bool(has_keys or self._inherited) or self._has_offsets(stored.first_offset, stored.last_offset)
 
     def _has_offsets(self, first: int, last: int) -> bool:

@@ -14,6 +14,7 @@ Invariants:
 - In a keyed stream, a user cannot erase a key's newest message without its older ones.
 - In a compacted stream, the newest message of a key takes along those that it has superseded.
 - When a call returns, no replica delivers the messages any more (`partitions/reading/erasure_guard.py`).
+  The exception is a leader that goes on without the controller and does not answer. The response says so.
 - A replica is reported as done only if it has confirmed that itself.
 - A repeated request for offsets erases nothing more.
 
@@ -25,7 +26,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import starmap
 from typing import NamedTuple
 
 import trio
@@ -43,9 +43,7 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import partition_settings
-from liftbridge.broker.partitions.maintenance.erased_keys import (
-    erased_key,
-)
+from liftbridge.broker.partitions.maintenance.erased_keys import erased_key
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import NoResponse, answered
 from liftbridge.broker.services import ServiceRegistry
@@ -55,8 +53,11 @@ from liftbridge.core.metadata.erasures import (
     MAX_AT_ONCE,
     WHOLE_KEY,
     check_offsets,
+    end_of_keys,
+    has_room_for_keys,
     ids_at,
     keys_at,
+    unrecorded_keys,
 )
 from liftbridge.core.metadata.features import (
     DELETIONS_LEVEL,
@@ -79,6 +80,7 @@ from liftbridge.protocol.reasons import Reason
 RESPONSE_TIMEOUT = 2.0
 # A search for a key may take this share of the caller's time, so that the response can name a silent replica.
 SEARCH_SHARE = 0.8
+_SILENT = "it does not answer"
 
 _logger = logging.getLogger("liftbridge.cleaner")
 
@@ -88,7 +90,7 @@ class _FoundKey(NamedTuple):
 
     Attributes:
         offsets: its newest offsets.
-        whole_key: the `WHOLE_KEY` that erases it, or nothing before the upgrade is finished.
+        whole_key: the `WHOLE_KEY` that erases it, or nothing if the cluster cannot record that.
         leader_epoch: the epoch of the leader that has searched.
         unsearched: why some replicas may keep it.
         set_aside: the replicas that have messages outside of their logs, which nobody searches.
@@ -194,6 +196,9 @@ class EraseHandler:
             nursery.start_soon(self._guard.wait_hidden, stream, metadata)
             nursery.start_soon(ask_others)
             states = await self._states(stream, metadata, offsets, wait)
+        if metadata.leader and states[metadata.leader].hindrance == _SILENT:
+            reason = f"{_SILENT}; if it runs, it may deliver the messages until it reaches the controller"
+            states[metadata.leader] = internal_pb2.ErasureAnswer(hindrance=reason)
         return states | former
 
     async def _commit(
@@ -266,7 +271,8 @@ class EraseHandler:
             broker: each.set_aside for broker, each in answers.items() if each.set_aside and not offsets
         }
         whole_key = b""
-        if self._controller.state.in_effect(ERASURE_HISTORY_LEVEL):
+        state = self._controller.state
+        if state.in_effect(ERASURE_HISTORY_LEVEL) and (offsets or has_room_for_keys(state.streams.values())):
             leader = answers[metadata.leader]
             last = max([leader.removed_end - 1, *offsets])
             whole_key = WHOLE_KEY.pack(last, *hashes_of_key(request.key), leader.time)
@@ -285,7 +291,7 @@ class EraseHandler:
         async def search(brokers: Sequence[str]) -> dict[str, internal_pb2.KeyOffsets]:
             seconds = max(0.0, SEARCH_SHARE * (deadline - trio.current_time()))
             responses = await self._requests.ask_all(brokers, FIND_KEY, question, seconds)
-            silent = internal_pb2.KeyOffsets(hindrance="it does not answer")
+            silent = internal_pb2.KeyOffsets(hindrance=_SILENT)
             return dict.fromkeys(brokers, silent) | answered(responses)
 
         answers = await search([metadata.leader])
@@ -342,14 +348,11 @@ class EraseHandler:
         request = cluster_pb2.DeleteMessagesRequest(
             stream=stream.name, stream_id=str(stream.stream_id), partition=partition
         )
-        known = set(WHOLE_KEY.iter_unpack(self._resolve(request)[1].erasures.whole_keys))
-        if new := [key for key in WHOLE_KEY.iter_unpack(whole_keys) if key not in known]:
-            last = max(key[0] for key in new)
-            plan = await self._plan(request, [last] if last >= 0 else [])
+        if new := unrecorded_keys(self._resolve(request)[1].erasures, whole_keys):
+            end = end_of_keys(new)
+            plan = await self._plan(request, [end - 1] if end else [])
             operation = await self._operation(*self._resolve(request), (), plan)
-            await self._controller.propose(
-                replace(operation, whole_keys=b"".join(starmap(WHOLE_KEY.pack, new)))
-            )
+            await self._controller.propose(replace(operation, whole_keys=new))
 
     def _resolve(self, request: cluster_pb2.DeleteMessagesRequest) -> tuple[StreamRecord, PartitionRecord]:
         """Return the stream and partition of a request, and pin the request to the stream's UUID."""
@@ -440,7 +443,7 @@ class EraseHandler:
         responses = await self._requests.ask_all(
             metadata.replicas, ERASURE_STATE, question, wait + RESPONSE_TIMEOUT
         )
-        silent = internal_pb2.ErasureAnswer(hindrance="it does not answer")
+        silent = internal_pb2.ErasureAnswer(hindrance=_SILENT)
         # A slow server learns of the erasure late, but is worth waiting for.
         registry = self._controller.state.registry
         slow = (

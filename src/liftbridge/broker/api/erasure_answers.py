@@ -24,13 +24,8 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.erasures import (
-    ERASED_ID,
-    MAX_AT_ONCE,
-)
-from liftbridge.core.metadata.features import (
-    DELETIONS_LEVEL,
-)
+from liftbridge.core.metadata.erasures import ERASED_ID, MAX_AT_ONCE
+from liftbridge.core.metadata.features import DELETIONS_LEVEL
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.log import CorruptBatchError, Log, LogError
 from liftbridge.proto import internal_pb2

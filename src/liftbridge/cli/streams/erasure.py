@@ -77,7 +77,7 @@ async def _erase(options: argparse.Namespace, client: lc.Client, output: Command
             output.note(note)
     if not report.complete:
         raise CommandError(
-            f"nobody can read {_offsets_text(done.offsets)} any more, but these servers have not "
+            f"the erasure of {_offsets_text(done.offsets)} is recorded, but these servers have not "
             f"yet erased the data on disk: {report.pending}. They will do so automatically; repeat the "
             "command to check",
             ExitStatus.UNHEALTHY,

@@ -43,7 +43,7 @@ class Erasure:
     """The replicas that have not finished erasing."""
     recorded: bool = True
     """Whether backups and mirrors will also erase messages that no replica had any more. For a key, that
-    needs a finished upgrade to 0.9.0."""
+    needs a finished upgrade to 0.9.0, and room in the cluster's record of erased keys."""
 
     @property
     def complete(self) -> bool:

@@ -25,7 +25,8 @@ stops waiting for a copy, and one that returns with them removes them, so that a
 Invariants:
 - A partition remembers at least its latest `KEPT` erasures, and never more than `MAX_REMEMBERED`.
 - An erasure is forgotten only if all current replicas have confirmed it.
-- `earlier`, `whole_keys` and `inherited` only grow, by 8, 32 and 16 bytes for each entry.
+- `earlier`, `whole_keys` and `inherited` only grow, by 8, 32 and 16 bytes for each entry. A further
+  erasure runs no bytecode for each of these entries (docs/reference/limits.md has its cost).
 - `end` is above every offset up to which a key is erased, so no new message is taken for an erased one.
 - A repeated operation changes nothing.
 """
@@ -48,6 +49,9 @@ KEPT = 1000  # erasures that a partition remembers even after all replicas have 
 MAX_AT_ONCE = 1000  # offsets in one request
 MAX_REMEMBERED = KEPT + MAX_AT_ONCE
 MAX_GIVEN_UP = 1000  # ranges; the lowest ones are forgotten
+# Once all `whole_keys` of a cluster have this size, a key is recorded only where it has a message. This is
+# half of the largest snapshot that a server accepts, so that servers can still join the cluster.
+MAX_WHOLE_KEYS_BYTES = 512 << 20
 # The id of an erased message, as `DeduplicationState.id_at` returns it: offset, timestamp and two hashes.
 ERASED_ID = struct.Struct("<qqQI")
 # An erased key: the offset of its last erased message, and the two numbers of `hashes_of_key`.
@@ -55,16 +59,41 @@ ERASED_KEY = struct.Struct("<qQQ")
 # The same, and the time of the erasure in ns. That is 0 if the key only followed its newest message. The
 # offset is -1 if the partition never had the key, which a predecessor of the stream may have had.
 WHOLE_KEY = struct.Struct("<qQQq")
+_OFFSET_OF_KEY = struct.Struct("<q24x")
+_BYTES_OF_KEY = struct.Struct(f"{WHOLE_KEY.size}s")
 EARLIER_OFFSET = struct.Struct("<q")
 # The offset and the timestamp of a restored message, by which the backups of its original recognize it.
 INHERITED = struct.Struct("<qq")
 
 
-def erased_keys(erasures: ErasedOffsetList) -> list[tuple[int, ...]]:
-    """Return the entries of `ErasedKeys` for a partition. Repeating an erasure does not change them."""
-    highest = {entry[1:3]: entry[:3] for entry in sorted(WHOLE_KEY.iter_unpack(erasures.whole_keys))}
-    entries = {*map(ERASED_KEY.unpack, erasures.keys), *highest.values()}
-    return sorted(entry for entry in entries if entry[0] >= 0)
+def erased_keys(erasures: ErasedOffsetList) -> bytes:
+    """Return a `WHOLE_KEY` for each erased key of a partition, from which `ErasedKeys` is built."""
+    return erasures.whole_keys + _without_times(erasures.keys)
+
+
+def _without_times(keys: Iterable[bytes]) -> bytes:
+    """Return a `WHOLE_KEY` for each `ERASED_KEY`."""
+    return b"".join(key.ljust(WHOLE_KEY.size, b"\0") for key in keys)
+
+
+def end_of_keys(whole_keys: bytes) -> int:
+    """Return one more than the highest offset up to which one of these keys is erased."""
+    last: int = max(_OFFSET_OF_KEY.iter_unpack(whole_keys), default=(-1,))[0]
+    return last + 1
+
+
+def unrecorded_keys(erasures: ErasedOffsetList, whole_keys: bytes) -> bytes:
+    """Return those of `whole_keys` that a partition has not recorded yet, each once and in their order."""
+    if not (given := dict.fromkeys(_BYTES_OF_KEY.iter_unpack(whole_keys))):
+        return b""
+    recorded = set(given).intersection(_BYTES_OF_KEY.iter_unpack(erasures.whole_keys))
+    return b"".join(entry[0] for entry in given if entry not in recorded)
+
+
+def has_room_for_keys(streams: Iterable[StreamRecord]) -> bool:
+    """Return whether a cluster may record a further key in partitions that have no message with it."""
+    size = sum(len(each.erasures.whole_keys) for stream in streams for each in stream.partitions)
+    return size < MAX_WHOLE_KEYS_BYTES
 
 
 def revision(erasures: ErasedOffsetList) -> int:
@@ -105,7 +134,7 @@ def check_room(stream: StreamRecord, operation: EraseMessagesOperation) -> None:
     ):
         raise invalid("the list of erased keys is malformed")
     partition = stream.partitions[operation.partition]
-    if len(_after(partition, operation).offsets) > MAX_REMEMBERED:
+    if len(_with_offsets(partition, operation).offsets) > MAX_REMEMBERED:
         raise MetadataError(
             Reason.RESOURCE_EXHAUSTED,
             f"nothing was erased: partition {partition.id} of stream {stream.name!r} can track at most "
@@ -117,7 +146,8 @@ def check_room(stream: StreamRecord, operation: EraseMessagesOperation) -> None:
 def with_erased(stream: StreamRecord, operation: EraseMessagesOperation) -> StreamRecord:
     """Return the stream with the operation's offsets recorded as erased. Call `check_room` first."""
     partition = stream.partitions[operation.partition]
-    return stream.with_partition(partition._replace(erasures=_after(partition, operation)))
+    erasures = _with_whole_keys(_with_offsets(partition, operation), operation.whole_keys)
+    return stream.with_partition(partition._replace(erasures=erasures))
 
 
 def check_give_up(stream: StreamRecord, operation: GiveUpOffsetsOperation) -> None:
@@ -138,10 +168,6 @@ def with_given_up(stream: StreamRecord, operation: GiveUpOffsetsOperation) -> St
     ranges = joined((*before.given_up, (operation.first, operation.next_offset)))[-MAX_GIVEN_UP:]
     erasures = replace(before, given_up=ranges, end=max(before.end, operation.next_offset))
     return stream.with_partition(partition._replace(erasures=erasures))
-
-
-def _after(partition: PartitionRecord, operation: EraseMessagesOperation) -> ErasedOffsetList:
-    return _with_whole_keys(_with_offsets(partition, operation), WHOLE_KEY.iter_unpack(operation.whole_keys))
 
 
 def _with_offsets(partition: PartitionRecord, operation: EraseMessagesOperation) -> ErasedOffsetList:
@@ -169,16 +195,10 @@ def _with_offsets(partition: PartitionRecord, operation: EraseMessagesOperation)
         earlier=before.earlier + b"".join(map(EARLIER_OFFSET.pack, dropped)),
         inherited=before.inherited + (operation.inherited if operation.keeps_earlier else b""),
     )
-    return _with_whole_keys(after, ((*ERASED_KEY.unpack(key), 0) for key in keys_at(before.keys, dropped)))
+    return _with_whole_keys(after, _without_times(keys_at(before.keys, dropped)))
 
 
-def _with_whole_keys(erasures: ErasedOffsetList, keys: Iterable[tuple[int, ...]]) -> ErasedOffsetList:
-    if not (new := dict.fromkeys(keys)):
+def _with_whole_keys(erasures: ErasedOffsetList, whole_keys: bytes) -> ErasedOffsetList:
+    if not (new := unrecorded_keys(erasures, whole_keys)):
         return erasures
-    for known in WHOLE_KEY.iter_unpack(erasures.whole_keys):
-        new.pop(known, None)
-    return replace(
-        erasures,
-        end=max([erasures.end, *(last + 1 for last, *_ in new)]),
-        whole_keys=erasures.whole_keys + b"".join(WHOLE_KEY.pack(*key) for key in new),
-    )
+    return replace(erasures, end=max(erasures.end, end_of_keys(new)), whole_keys=erasures.whole_keys + new)

@@ -98,7 +98,8 @@ cdef extern from "native/shared/headers.h" nogil:
 
 cdef extern from "native/log/key_hashes.h" nogil:
     ctypedef struct erased_key:
-        pass
+        int64_t last
+        uint64_t stored_hash, check_hash
 
     ctypedef struct erased_keys:
         const erased_key* keys

@@ -1,5 +1,7 @@
 # The Python interface of the key table (keys.h), and the scans of segments that fill and check it.
 
+from array import array
+
 cdef extern from "native/log/keys.h" nogil:
     const int KEY_SHARDS
     const size_t KEY_COUNTS

@@ -37,7 +37,7 @@ from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.replication.replica import KEPT_ASIDE
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.erasures import WHOLE_KEY
+from liftbridge.core.metadata.erasures import end_of_keys
 from liftbridge.core.metadata.model import ErasedOffsetList
 from liftbridge.log import (
     CleaningStoppedError,
@@ -256,9 +256,7 @@ class LogEraser:
         progress.gone.intersection_update(erasures.offsets)
         if not _has_removed(progress, erasures):
             left = [each for each in erasures.offsets if each not in progress.gone]
-            progress.keys_end = 1 + max(
-                (key[0] for key in WHOLE_KEY.iter_unpack(erasures.whole_keys)), default=-1
-            )
+            progress.keys_end = end_of_keys(erasures.whole_keys)
             has_reached_keys = progress.keys_end <= log.next_offset
             done = await trio.to_thread.run_sync(partial(log.maintenance.erase, left, self._throttle))
             progress.gone.update(done.gone)
