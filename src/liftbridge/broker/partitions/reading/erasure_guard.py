@@ -14,6 +14,9 @@ The other half is `wait_hidden`: an erasure returns only after each replica has 
 before the erasure have expired. Commits deliver messages directly only under the first proof
 (`native/replication/delivery.pxi`).
 
+A leader of a release before 0.9.0 gives no proofs. Its followers deliver as they did with that release, so
+that a cluster without a controller stays readable during an upgrade.
+
 Invariant: a proof counts from the time of its request, so a stall while it is on its way voids it.
 
 Tests: tests/virtual/test_virtual_erasures.py.
@@ -32,6 +35,7 @@ from liftbridge.broker.requests import NoResponse, PeerRequest
 from liftbridge.broker.requests.router import RequestRouter
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.erasures import revision
+from liftbridge.core.metadata.features import ERASURE_HISTORY_LEVEL
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.replication.lease import PartitionLeaderLease
@@ -74,7 +78,7 @@ class ErasureGuard:
             if not self._lease.is_valid(now, [partition.replica_log.followed_at]):
                 await confirm_leader(partition)
             return
-        with trio.move_on_after(self._timeouts.session):
+        with trio.move_on_after(self._timeouts.cut_off):
             while not await self._prove(partition):
                 pass
             return
@@ -86,10 +90,14 @@ class ErasureGuard:
         expiry = trio.current_time() + PROOF_SECONDS
 
         async def ask_leader() -> None:
+            leader = partition.metadata.leader
             question = _question(partition.stream, partition.metadata, 0)
-            answer = await self._requests.ask(partition.metadata.leader, ERASURE_COUNT, question)
-            known = revision(partition.metadata.erasures)
-            if not isinstance(answer, NoResponse) and answer.leads and answer.count <= known:
+            answer = await self._requests.ask(leader, ERASURE_COUNT, question)
+            if isinstance(answer, NoResponse):
+                is_proof = answer.declined and self._is_older(leader)
+            else:
+                is_proof = answer.leads and answer.count <= revision(partition.metadata.erasures)
+            if is_proof:
                 nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -99,6 +107,10 @@ class ErasureGuard:
             nursery.cancel_scope.cancel()
         now = trio.current_time()
         return now < expiry or now < self._lease.until
+
+    def _is_older(self, broker: str) -> bool:
+        record = self._controller.state.brokers.get(broker)
+        return record is not None and record.feature_level < ERASURE_HISTORY_LEVEL
 
     async def _answer(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasureCount:
         await self._controller.consensus.wait_applied(question.applied)
