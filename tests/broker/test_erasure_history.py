@@ -4,18 +4,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from liftbridge.broker.stream_state.kinds import KINDS, erased_since
+from liftbridge.broker.stream_state.kinds import KINDS, ErasureHistoryHandler, erased_since, known_pieces
 from liftbridge.core.metadata.erasures import EARLIER_OFFSET, WHOLE_KEY
 from liftbridge.core.metadata.model import ErasedOffsetList, PartitionRecord
+from liftbridge.protocol.metadata_errors import MetadataError
 
 
-async def exported(*erasures):
+async def exported(*erasures, known=b""):
     """Return the pages of both kinds of state, for a stream with a partition for each argument."""
     partitions = [
         PartitionRecord(number, ("a",), (), "", 0, 0, erasures=each) for number, each in enumerate(erasures)
     ]
     pages = []
-    for kind in KINDS["erasures"], KINDS["erasure_history"]:
+    for kind in KINDS["erasures"], ErasureHistoryHandler(known):
         after = b""
         while True:
             page = await kind.read(None, SimpleNamespace(partitions=partitions), after)
@@ -35,6 +36,25 @@ async def test_long_history_is_exported_once_in_several_pages():
         items = [item for page in pages for item in page if item.partition == number]
         assert b"".join(item.erasure_history.keys for item in items) == keys
         assert erased_since(items, 0) == (list(range(9001)), True)
+
+
+@pytest.mark.parametrize(
+    ("keys", "offsets", "expected"),
+    [(2500, 1, []), (2501, 1, ["2"]), (3001, 1, ["2", "3"]), (2500, 2, ["0"])],
+)
+async def test_only_changed_pieces_are_exported_again(keys, offsets, expected):
+    def history(keys, offsets):
+        whole_keys, earlier = bytes(keys * WHOLE_KEY.size), bytes(offsets * EARLIER_OFFSET.size)
+        return ErasedOffsetList(forgotten=offsets, earlier=earlier, whole_keys=whole_keys)
+
+    known = known_pieces(item for page in await exported(history(2500, 1)) for item in page)
+    pages = await exported(history(keys, offsets), known=known)
+    assert [item.name for page in pages for item in page] == expected
+
+
+def test_malformed_list_of_known_pieces_is_refused():
+    with pytest.raises(MetadataError, match="malformed"):
+        ErasureHistoryHandler(b"x")
 
 
 @pytest.mark.parametrize(

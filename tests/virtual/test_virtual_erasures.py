@@ -1,6 +1,7 @@
 """No server delivers a message after its erasure has returned, and a key is erased where it no longer is."""
 
 from contextlib import asynccontextmanager, suppress
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -11,6 +12,8 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, files_with, form_quiet, restart, start, stop, wait_isr
 from virtual_cluster.side_streams import start_mirror
 from virtual_cluster.steps import STREAM
+
+from liftbridge.broker.stream_state.kinds import ErasureHistoryHandler
 
 CONTROLLER, LEADER, FOLLOWER = "s1", "s2", "s3"
 SECRET = b"ann@example.org"
@@ -113,6 +116,59 @@ async def test_follower_goes_on_delivering_without_a_controller(cluster):
     await trio.sleep(10)
     await send(LEADER, b"later")
     await poll_for([b"later"], lambda: values)
+
+
+@pytest.mark.parametrize("controller", ["follower", "no replica"])
+@scenario
+async def test_no_subscription_ends_while_a_controller_is_elected(cluster, controller):
+    async with replicated_stream(cluster):
+        if controller == "no replica":
+            await reassign(CONTROLLER, [LEADER, FOLLOWER])
+            await wait_isr(cluster, LEADER, FOLLOWER)
+    async with (
+        subscription(LEADER, startPosition="EARLIEST") as at_leader,
+        subscription(FOLLOWER, startPosition="EARLIEST", readISRReplica=True) as at_follower,
+    ):
+        for offset in range(40):
+            assert [(await call.receive()).offset for call in (at_leader, at_follower)] == [offset] * 2
+            if offset == 0:
+                cluster.kill(CONTROLLER)
+            await trio.sleep(0.2)
+            await send(LEADER, b"next")
+
+
+@scenario
+async def test_leader_that_misses_an_erasure_is_named_as_one_that_may_deliver(cluster):
+    async with replicated_stream(cluster) as client:
+        await client.cluster.delete_message(STREAM, 0)
+        cluster.pause(LEADER)
+        (pending,) = (await client.cluster.delete_message(STREAM, 0, wait=0)).pending
+        assert (pending.broker, "may deliver" in pending.reason) == (LEADER, True)
+        cluster.resume(LEADER)
+
+
+@scenario
+async def test_mirror_fetches_each_piece_of_the_history_only_when_it_has_changed(cluster):
+    fetched = []
+    read = ErasureHistoryHandler.read
+
+    async def counting(self, stores, stream, after):
+        page = await read(self, stores, stream, after)
+        if stream.mirror is None:
+            fetched.extend(page.items)
+        return page
+
+    async with replicated_stream(cluster) as client:
+        for key in b"ann", b"bob":
+            await send(LEADER, b"secret of " + key, key=key)
+        mirror = await start_mirror(cluster)
+        await poll(lambda: files_with(mirror, "m1", b"secret of bob"))
+        with patch.object(ErasureHistoryHandler, "read", counting):
+            for key in b"ann", b"bob":
+                await client.cluster.erase_key(STREAM, key)
+                await trio.sleep(10)
+                assert not files_with(mirror, "m1", b"secret of " + key)
+        assert [len(each.erasure_history.keys) for each in fetched] == [32, 64]
 
 
 @pytest.mark.parametrize("absent", ["follower", "mirror"])

@@ -110,7 +110,7 @@ class RestoreHandler:
             definition=description.definition, readonly=description.readonly
         )
         if request.all_state:
-            page = await read_page(self._stores, stream, request.after)
+            page = await read_page(self._stores, stream, request.after, request.known_pieces)
             if not request.ordered_queues:
                 page = without_ordered_queues(page)
             response.description = description.SerializeToString()

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -36,6 +36,7 @@ from liftbridge.client.options import Options
 from liftbridge.core.metadata.model import MirrorRecord
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
+from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.file_watch import FileState, state_of
 
@@ -276,9 +277,9 @@ class MirrorSourceStreamClient:
             )
         return await connection.unary("FetchMetadata", request, RESPONSE_TIMEOUT, headers)
 
-    async def export(self) -> ExportedStream:
-        """Fetch the stream's description and state. Raises RpcError, or MirrorError if it was replaced."""
-        exported = await export_stream(self.client, self.name)
+    async def export(self, earlier: Iterable[State]) -> ExportedStream:
+        """Call `export_stream` for the stream. Raises RpcError, or MirrorError if it was replaced."""
+        exported = await export_stream(self.client, self.name, earlier)
         self._check_identity(exported.description.created)
         return exported
 

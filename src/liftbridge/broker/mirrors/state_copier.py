@@ -108,6 +108,7 @@ class MirrorStateCopier:
         self._polling = trio.Lock()
         # The state imported so far. None means that it must first be read from this cluster.
         self._imported: dict[ItemKey, State] | None = None
+        self._exported: list[State] = []  # by the last poll
         self._failing_since = math.inf
         self._store_at = trio.current_time() + IDLE_STORE_INTERVAL
 
@@ -172,7 +173,9 @@ class MirrorStateCopier:
     # -- one poll ----------------------------------------------------------------------------------------
 
     async def _copy(self, source: MirrorSourceStreamClient, stores: ConsumerStateStoreSet) -> None:
-        exported = await source.export()
+        exported = await source.export(self._exported)
+        if not exported.problem:
+            self._exported = exported.items
         followed = self._followed(exported)
         # Attempt every step, so that unreadable dead letters or cursors do not hold up erasures.
         failures = list[MirrorError]()
@@ -273,8 +276,14 @@ class MirrorStateCopier:
                 if key in before:
                     target_state[key] = before[key]
                 continue
-            (target_state[key],) = state.limited([item], known)
-            if target_state[key] != item and kind.of_consumers:
+            target_state[key] = item
+            if before.get(key) is item and not kind.of_consumers:
+                continue  # a piece of the erasure history that was imported whole, and not fetched again
+            (limited,) = state.limited([item], known)
+            if limited == item:
+                continue
+            target_state[key] = limited
+            if kind.of_consumers:
                 # The source's consumers have read messages that the mirror lacks, so their positions were
                 # clamped. They are accurate only as of the time when the mirror was last caught up.
                 state_ns = min(state_ns, ends[item.partition].complete_ns)

@@ -16,14 +16,16 @@ Tests: tests/cli/transfer/test_cli_backup_state.py, tests/system/server/test_ser
 
 from __future__ import annotations
 
+import struct
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from liftbridge.core.metadata.erasures import EARLIER_OFFSET, WHOLE_KEY, ids_at
+from liftbridge.core.metadata.erasures import EARLIER_OFFSET, WHOLE_KEY, end_of_keys, ids_at
 from liftbridge.core.queues import transfer
 from liftbridge.proto import backup_pb2, positions_pb2, queue_state_pb2
 from liftbridge.proto.backup_pb2 import State
+from liftbridge.protocol.metadata_errors import invalid
 from liftbridge.protocol.names import (
     BEGUN_CURSORS,
     CURSORS_STREAM,
@@ -40,6 +42,8 @@ if TYPE_CHECKING:
 PAGE_BYTES = 1 << 20
 # The size of a piece of an erasure history. Pieces never change once they are full.
 HISTORY_PIECE_BYTES = 1000 * WHOLE_KEY.size
+# The partition, the number and the size of a piece. A piece only grows, so these identify its content.
+_KNOWN_PIECE = struct.Struct("<III")
 _NO_POSITION = -1
 
 
@@ -287,10 +291,17 @@ class ErasureHistoryHandler(StreamStateHandler):
 
     Only the keys are written. The offsets concern those who took messages before the erasure: a mirror
     (`mirrors/missed_erasures.py`) and the older backups in a bucket (`backup/objects/erasures.py`).
+
+    `read` leaves out the pieces in `known`, which is a result of `known_pieces`.
     """
 
     name = "erasure_history"
     of_consumers = False
+
+    def __init__(self, known: bytes = b"") -> None:
+        if len(known) % _KNOWN_PIECE.size:
+            raise invalid("the list of known pieces is malformed")
+        self._known = set(_KNOWN_PIECE.iter_unpack(known))
 
     async def read(
         self, stores: ConsumerStateSource, stream: StreamRecord, after: bytes
@@ -301,11 +312,14 @@ class ErasureHistoryHandler(StreamStateHandler):
         for partition in stream.partitions[first:]:
             erased = partition.erasures
             unlisted = erased.forgotten - len(erased.earlier) // EARLIER_OFFSET.size
-            for start in range(
-                position,
-                max(map(len, (erased.earlier, erased.whole_keys, erased.inherited))),
-                HISTORY_PIECE_BYTES,
-            ):
+            lengths = len(erased.earlier), len(erased.whole_keys), len(erased.inherited)
+            for start in range(position, max(lengths), HISTORY_PIECE_BYTES):
+                number = start // HISTORY_PIECE_BYTES
+                piece_size = sum(
+                    min(length - start, HISTORY_PIECE_BYTES) for length in lengths if length > start
+                )
+                if (partition.id, number, piece_size) in self._known:
+                    continue
                 if size >= PAGE_BYTES:
                     return StreamStateExportPage(items, b"%d %d" % (partition.id, start))
                 piece = backup_pb2.ErasureHistory(
@@ -314,15 +328,15 @@ class ErasureHistoryHandler(StreamStateHandler):
                     keys=erased.whole_keys[start : start + HISTORY_PIECE_BYTES],
                     inherited=erased.inherited[start : start + HISTORY_PIECE_BYTES],
                 )
-                name = str(start // HISTORY_PIECE_BYTES)
-                items.append(State(partition=partition.id, name=name, erasure_history=piece))
+                items.append(State(partition=partition.id, name=str(number), erasure_history=piece))
                 size += piece.ByteSize()
             position = 0
         return StreamStateExportPage(items)
 
     def limit(self, item: State, end: int) -> None:
-        keys = WHOLE_KEY.iter_unpack(item.erasure_history.keys)
-        item.erasure_history.keys = b"".join(WHOLE_KEY.pack(*key) for key in keys if key[0] < end)
+        if end_of_keys(item.erasure_history.keys) > end:
+            keys = WHOLE_KEY.iter_unpack(item.erasure_history.keys)
+            item.erasure_history.keys = b"".join(WHOLE_KEY.pack(*key) for key in keys if key[0] < end)
 
     def clear(self, item: State) -> bool:
         return False
@@ -332,6 +346,17 @@ class ErasureHistoryHandler(StreamStateHandler):
     ) -> None:
         for item in items:
             await stores.erase_keys(stream, item.partition, item.erasure_history.keys)
+
+
+def known_pieces(items: Iterable[State]) -> bytes:
+    """Describe these pieces of an erasure history, so that an export can leave out the unchanged ones."""
+
+    def size(piece: backup_pb2.ErasureHistory) -> int:
+        return len(piece.offsets) + len(piece.keys) + len(piece.inherited)
+
+    return b"".join(
+        _KNOWN_PIECE.pack(each.partition, int(each.name), size(each.erasure_history)) for each in items
+    )
 
 
 def erased_since(items: Iterable[State], count: int) -> tuple[list[int], bool]:

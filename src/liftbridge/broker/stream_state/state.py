@@ -24,9 +24,11 @@ from liftbridge.broker.stream_state.kinds import (
     PAGE_BYTES,
     ConsumerStateSource,
     ConsumerStateStoreSet,
+    ErasureHistoryHandler,
     StreamStateExportPage,
     StreamStateHandler,
     kind_of,
+    known_pieces,
 )
 from liftbridge.client import StreamCursor, StreamExport
 from liftbridge.client.lowlevel import requested
@@ -67,9 +69,14 @@ class ExportedStream:
 # -- in a server -----------------------------------------------------------------------------------------
 
 
-async def read_page(stores: ConsumerStateSource, stream: StreamRecord, after: bytes) -> StreamStateExportPage:
-    """Return a page of items of all kinds. The first byte of the token `after` is an index into `KINDS`."""
-    kinds = list(KINDS.values())
+async def read_page(
+    stores: ConsumerStateSource, stream: StreamRecord, after: bytes, known: bytes = b""
+) -> StreamStateExportPage:
+    """Return a page of items of all kinds, except for the `known_pieces` in `known`.
+
+    The first byte of the token `after` is an index into `KINDS`.
+    """
+    kinds = list({**KINDS, ErasureHistoryHandler.name: ErasureHistoryHandler(known)}.values())
     items = list[State]()
     size = 0
     problem = ""
@@ -117,10 +124,22 @@ async def import_state(stores: ConsumerStateStoreSet, stream: StreamRecord, item
 # -- in a client -----------------------------------------------------------------------------------------
 
 
-async def export_stream(client: lc.Client, name: str) -> ExportedStream:
-    """Read the description and the state of a stream. Raises LiftbridgeError."""
+async def export_stream(client: lc.Client, name: str, earlier: Iterable[State] = ()) -> ExportedStream:
+    """Read the description and the state of a stream. Raises LiftbridgeError.
+
+    `earlier` has the items of an earlier export of the same stream. Its erasure history is not fetched again.
+    """
+    history = [each for each in earlier if each.HasField("erasure_history")]
+    exported = await _export(client, name, known_pieces(history))
+    if history:
+        fetched = by_key(exported.items)
+        exported.items += (item for key, item in by_key(history).items() if key not in fetched)
+    return exported
+
+
+async def _export(client: lc.Client, name: str, known: bytes) -> ExportedStream:
     began = time.time_ns()
-    page = await client.cluster.export_stream(name, partial=True, all_state=True)
+    page = await client.cluster.export_stream(name, partial=True, all_state=True, known_pieces=known)
     all_state = bool(page.description)
     if all_state:
         exported = ExportedStream(backup_pb2.Stream.FromString(page.description))
@@ -133,7 +152,9 @@ async def export_stream(client: lc.Client, name: str) -> ExportedStream:
         exported.items += (_cursor_item(each) for each in page.cursors)
         if not page.last:
             return exported
-        page = await client.cluster.export_stream(name, after=page.last, partial=True, all_state=all_state)
+        page = await client.cluster.export_stream(
+            name, after=page.last, partial=True, all_state=all_state, known_pieces=known
+        )
         if (
             all_state
             and backup_pb2.Stream.FromString(page.description).created != exported.description.created
@@ -184,7 +205,7 @@ def limited(items: Iterable[State], ends: Mapping[int, int]) -> list[State]:
 
 def changes(before: Mapping[ItemKey, State], after: Mapping[ItemKey, State]) -> list[State]:
     """Return the items that must be imported to turn the state `before` into `after`."""
-    changed = [item for key, item in after.items() if before.get(key) != item]
+    changed = [item for key, item in after.items() if (old := before.get(key)) is not item and old != item]
     for key in before.keys() - after.keys():
         removal = _copy(before[key])
         kind = kind_of(before[key])

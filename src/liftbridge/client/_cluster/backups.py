@@ -73,6 +73,7 @@ class ClusterBackupMixin(ClusterMixinBase):
         after: bytes = b"",
         partial: bool = False,
         all_state: bool = False,
+        known_pieces: bytes = b"",
         timeout: float | None = None,
     ) -> StreamExport:
         """Fetch a stream's definition and one page of its cursors. A page holds a few thousand cursors.
@@ -82,12 +83,18 @@ class ClusterBackupMixin(ClusterMixinBase):
             partial: Report unreadable cursors in `StreamExport.problem` instead of raising an error. Older
                 servers raise the error anyway.
             all_state: Export the stream's description and all kinds of state, not only its cursors.
+            known_pieces: The pieces of the erasure history to leave out, as in `ExportStreamRequest`.
 
         Raises:
             NotFoundError: The stream does not exist.
         """
         request = cluster_pb2.ExportStreamRequest(
-            stream=name, after=after, partial=partial, all_state=all_state, ordered_queues=True
+            stream=name,
+            after=after,
+            partial=partial,
+            all_state=all_state,
+            ordered_queues=True,
+            known_pieces=known_pieces,
         )
         found = await self._call("ExportStream", request, timeout)
         cursors = tuple(StreamCursor(each.cursor_id, each.partition, each.offset) for each in found.cursors)
