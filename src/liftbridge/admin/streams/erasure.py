@@ -29,12 +29,12 @@ class DeadLetterErasure:
 
     Attributes:
         found: the offsets of the letters that copy erased messages, or None if they could not be searched.
-        remaining: what the user has to do about letters that were not erased, or "".
+        remaining: what the user has to do about letters that were not erased.
     """
 
     found: list[int] | None = field(default_factory=list)
     erasures: list[lc.Erasure] = field(default_factory=list)
-    remaining: str = ""
+    remaining: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -64,8 +64,7 @@ class ErasureReport:
             notes.append(
                 f"the dead letters in stream {plain(self.stream + DEAD_LETTER_SUFFIX)} are erased too"
             )
-        if self.letters.remaining:
-            notes.append(self.letters.remaining)
+        notes += self.letters.remaining
         if self.stream.endswith(DEAD_LETTER_SUFFIX):
             jobs = plain(self.stream.removesuffix(DEAD_LETTER_SUFFIX))
             notes.append(f"a dead letter is a copy of a job: erase the job in stream {jobs} too")
@@ -73,7 +72,8 @@ class ErasureReport:
             notes.append(
                 "mirrors and the history in a bucket may keep messages of the key that this cluster no "
                 "longer had; upgrade all servers, run `liftbridge cluster upgrade finish`, and erase the "
-                "key again"
+                "key again. If the upgrade is finished, the cluster's record of erased keys is full, and "
+                "only deleting a stream with erased keys makes room"
             )
         return [*notes, _LATER, _NOT_REACHED]
 
@@ -114,17 +114,28 @@ async def erase_messages(
             for offset, time in times.items()
             if _is_own_letter(streams.get(stream), streams[dead], time)
         ]
-        for first in range(0, len(own), _OFFSETS_PER_CALL):
-            some = own[first : first + _OFFSETS_PER_CALL]
-            letters.erasures.append(await client.cluster.delete_message(dead, some, partition=0))
-        if others := " ".join(map(str, sorted(times.keys() - own))):
-            letters.remaining = (
-                "dead letters that are older than the stream may be copies too: check them, and erase them "
-                f"with `liftbridge stream delete-message {plain(dead)} {others}`"
-            )
     except lc.LiftbridgeError as error:  # the erasure itself has still succeeded
-        letters.remaining = f"stream {plain(dead)} may have dead letters that are copies: {error}"
+        letters.remaining.append(f"stream {plain(dead)} may have dead letters that are copies: {error}")
+        return ErasureReport(stream, [done], letters)
+    for first in range(0, len(own), _OFFSETS_PER_CALL):
+        some = own[first : first + _OFFSETS_PER_CALL]
+        try:
+            letters.erasures.append(await client.cluster.delete_message(dead, some, partition=0))
+        except lc.LiftbridgeError as error:  # for example, the login may erase only in the stream itself
+            letters.remaining.append(
+                f"dead letters still have a copy: erase them with {_command(dead, some)}; that has failed "
+                f"here: {error}"
+            )
+    if others := sorted(times.keys() - own):
+        letters.remaining.append(
+            "dead letters that are older than the stream may be copies too: check them, and erase them "
+            f"with {_command(dead, others)}"
+        )
     return ErasureReport(stream, [done], letters)
+
+
+def _command(stream: str, offsets: Sequence[int]) -> str:
+    return f"`liftbridge stream delete-message {plain(stream)} {' '.join(map(str, offsets))}`"
 
 
 def _is_own_letter(stream: lc.StreamInfo | None, dead: lc.StreamInfo, job_time: int) -> bool:
@@ -162,9 +173,9 @@ async def erase_key(client: lc.Client, stream: str, key: bytes, *, wait: float =
         if (found := (await client.metadata([dead])).streams.get(dead)) is None:
             return KeyErasureReport(stream, done, letters, has_dead_letters=False)
         if dead_letter_namespace(dead, found.subject) is None:  # a user's stream may have other messages too
-            letters.remaining = advice
+            letters.remaining.append(advice)
         else:
             letters.erasures = await client.cluster.erase_key(dead, key, wait=wait)
     except lc.LiftbridgeError as error:  # the erasure itself has still succeeded
-        letters.remaining = f"{advice}; that has failed here: {error}"
+        letters.remaining.append(f"{advice}; that has failed here: {error}")
     return KeyErasureReport(stream, done, letters, has_dead_letters=True)
