@@ -109,6 +109,34 @@ def test_restore_keeps_erased_keys_and_the_messages_that_came_later(shared, clie
     assert values(name, url) == [b"of bob", b"new", b"of eve"]
 
 
+def test_older_backup_is_restored_after_an_erasure_in_a_partition_that_was_added_since(shared, client, url):
+    name = backed_up(shared, url)
+    cli(shared, "cluster", "partitions", name, "2")
+    client.publish(name, b"of ann", key=b"ann", partition=1)
+    client.cluster.erase_key(name, b"ann")
+    back_up_here(shared, url, name)
+    copy = fresh()
+    cli(shared, "restore", f"{url}#1", "--as", copy)
+    assert [each.value for each in read_all(shared.api(), copy)] == [b"of bob"]
+
+
+def test_restored_older_backup_can_reuse_the_offsets_that_were_erased_after_it(shared, client, url):
+    name = backed_up(shared, url)
+    client.publish(name, b"of eve", key=b"eve")
+    client.publish(name, b"without a key")
+    client.cluster.erase_key(name, b"eve")
+    client.cluster.delete_message(name, 3)
+    back_up_here(shared, url, name)
+    copy = fresh()
+    cli(shared, "restore", f"{url}#1", "--as", copy)
+    client.publish(copy, b"new", key=b"eve")
+    client.publish(copy, b"newer")
+    expected = [b"of ann", b"of bob", b"new", b"newer"]
+    assert [each.value for each in read_all(shared.api(), copy)] == expected
+    back_up_here(shared, url, copy)
+    assert values(copy, url) == expected
+
+
 def test_erasures_of_a_deleted_stream_go_with_its_last_backup(shared, client, url):
     name = backed_up(shared, url)
     client.cluster.erase_key(name, b"ann")

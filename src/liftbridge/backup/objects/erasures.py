@@ -295,8 +295,10 @@ class BucketErasures:
 
     def state(self, description: backup_pb2.Stream) -> Iterator[backup_pb2.Block]:
         """Yield the latest erasures as state, so that a restored stream's dead letters bring nothing back."""
+        # An older backup lacks the partitions that were added since, and has no dead letters of theirs.
+        partitions = api_pb2.CreateStreamRequest.FromString(description.definition).partitions
         for number, erased in self._stream(description).partitions.items():
-            if erased.latest.offsets:
+            if number < partitions and erased.latest.offsets:
                 item = backup_pb2.State(partition=number, erasures=erased.latest)
                 yield backup_pb2.Block(states={"stream": description.name, "items": [item]})
 
