@@ -70,6 +70,14 @@ def test_parse_error_is_one_line_with_a_suggestion(parser, capsys, line, text):
     assert "secret" not in error
 
 
+def test_surplus_argument_is_named_as_it_was_typed(capsys):
+    parser = CommandParser()
+    parser.add_argument("--wait", action="store_true")
+    with pytest.raises(SystemExit):
+        parser.parse_args(["--wait", "30s"])
+    assert "unrecognized arguments: 30s;" in capsys.readouterr().err
+
+
 def test_unambiguous_abbreviation_of_a_flag_is_accepted(capsys):
     parser = CommandParser(allow_abbrev=True)
     parser.add_argument("--nodes", type=int)

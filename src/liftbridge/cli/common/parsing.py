@@ -52,7 +52,9 @@ class CommandParser(FrozenAbbreviationsParser):
         given = sys.argv[1:] if args is None else list(args)
         if self._subparsers is None:
             given = self._flags_first(given)
-        return super().parse_known_args(given, namespace)
+        options, unknown = super().parse_known_args(given, namespace)
+        # A command without positional arguments leaves the `--` over, which the user may not have typed.
+        return options, unknown[1:] if unknown[:1] == ["--"] else unknown
 
     def error(self, message: str) -> NoReturn:
         """Print a one-line usage error and exit."""
