@@ -126,6 +126,7 @@ _ADVICE_BY_REASON: dict[str, str] = {
     Reason.NO_LEADER: "`liftbridge cluster status` shows the affected partitions",
     Reason.NO_CONTROLLER: "a change needs a majority of the servers: start those that "
     "`liftbridge cluster status` names",
+    Reason.NOT_FOUND: "",  # something other than a stream, such as an offset
     Reason.PARTITION_NOT_FOUND: "`liftbridge stream info STREAM` shows its partitions",
 }
 """Advice that is more specific than that of the error's class."""

@@ -191,10 +191,9 @@ def test_command_tells_what_it_has_erased(server, api):
         "recorded": True,
         "complete": True,
     }
-    assert (
-        "no committed message at offset 9"
-        in command(server, "stream", "delete-message", name, 9, status=3).err
-    )
+    refusal = command(server, "stream", "delete-message", name, 9, status=3).err
+    assert "no committed message at offset 9" in refusal
+    assert "stream list" not in refusal
 
 
 @pytest.mark.parametrize("keyed", [False, True])
