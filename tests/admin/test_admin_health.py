@@ -36,6 +36,7 @@ def replicas_report(cause):
         (servers(state=BrokerState.DRAINING), "", False),
         (servers(state=BrokerState.REMOVING), "", True),
         (servers(problems=(Problem("disk_slow", "why"),)), "b and c report problems", True),
+        (servers(problems=(Problem("silent", "why"),)), "b and c do not answer", True),
         (servers(problems=(Problem("clock_skew", "why"),)), "b and c report problems", False),
         (servers(problems=(Problem("task_failed", "why"),)), "b and c report problems", False),
         (servers(notices=("a rule never applies",)), "", False),

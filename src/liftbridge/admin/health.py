@@ -21,6 +21,7 @@ from liftbridge.admin.command_line import CommandLine, switch
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.formatting import listed, plain
 from liftbridge.admin.upgrade import describe_upgrade, describe_versions
+from liftbridge.protocol.names import SILENT_CAUSE
 from liftbridge.util.formatting import counted
 
 if TYPE_CHECKING:
@@ -145,7 +146,9 @@ def _down_servers(status: ClusterStatus) -> Iterator[HealthFinding]:
 
 
 def _server_problems(status: ClusterStatus) -> Iterator[HealthFinding]:
-    affected = [broker.id for broker in status.brokers if broker.problems]
+    causes = {broker.id: {each.cause for each in broker.problems} for broker in status.brokers}
+    silent = [server for server, own in causes.items() if SILENT_CAUSE in own]
+    affected = [server for server, own in causes.items() if own - {SILENT_CAUSE}]
     by_text: dict[tuple[str, str], dict[str, Problem]] = defaultdict(dict)
     for broker in status.brokers:
         for problem in broker.problems:
@@ -153,6 +156,10 @@ def _server_problems(status: ClusterStatus) -> Iterator[HealthFinding]:
     for (cause, text), by_server in by_text.items():
         servers = list(by_server)
         problems = list(by_server.values())
+        if cause == SILENT_CAUSE:
+            summary = f"{listed(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
+        else:
+            summary = f"{listed(affected)} {'reports' if len(affected) == 1 else 'report'} problems"
         yield HealthFinding(
             f"server:{cause}:{text}",
             "warn" if all(map(_is_working, problems)) else "bad",
@@ -160,7 +167,7 @@ def _server_problems(status: ClusterStatus) -> Iterator[HealthFinding]:
             advice=_sentence(problems[0].advice),
             since=_earliest(problems),
             server=servers[0],
-            summary=f"{listed(affected)} {'reports' if len(affected) == 1 else 'report'} problems",
+            summary=summary,
             lines=(f"{listed(servers)}: {plain(text)}.",),
             pending=0 if cause in _UNAWAITABLE_CAUSES else len(servers),
         )
