@@ -486,4 +486,4 @@ def test_recipe_in_the_manual_works(shared, client, s3, url, tmp_path, monkeypat
         printed = reader.run(recipe).splitlines()
     assert printed[1] == "2 rows of stream audit written to quarter.parquet"
     assert [line.split("\t")[-1] for line in printed[2:4]] == ["logged in", "logged out"]
-    assert printed[4].startswith("2 messages of 1 streams are restored")
+    assert printed[4].startswith("2 messages of 1 stream are restored")

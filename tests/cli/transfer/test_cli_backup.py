@@ -80,7 +80,7 @@ def test_restored_stream_has_all_messages_cursors_and_settings(shared, stubs, tm
 
     assert f"there is a stream '{name}'" in cli(shared, "restore", str(file), status=4).err
     delete(stubs, name)
-    assert "317 messages of 1 streams" in cli(shared, "restore", str(file)).out
+    assert "317 messages of 1 stream are" in cli(shared, "restore", str(file)).out
     assert [list(map(told, read_all(stubs, name, number))) for number in range(3)] == before
     assert [position(stubs, "__group:g", name), position(stubs, "mine", name, 2)] == [200, 7]
     # It goes on behind the old messages, and partition 2 is read-only again.

@@ -104,7 +104,7 @@ def test_second_backup_sends_only_what_is_new(shared, stubs, s3, url):
 
     now = contents(stubs, name, 3)
     delete(stubs, name)
-    assert "111 messages of 1 streams are restored" in cli(shared, "restore", url).out
+    assert "111 messages of 1 stream are restored" in cli(shared, "restore", url).out
     assert (contents(stubs, name, 3), position(stubs, "mine", name)) == (now, 55)
     assert restored(shared, f"{url}#1", partitions=3) == before
     assert cli(None, "restore", url, "--dry-run").out.splitlines()[0] == f"{name}\t0\t61\t61"

@@ -98,8 +98,9 @@ async def _backup(options: argparse.Namespace, client: lc.Client, output: Comman
         raise BackupError(f"{fault}; everything else is in {kept}", fault.failure)
     count = backup.messages
     size = path.stat().st_size
+    amount = f"{counted(count, 'message')} of {counted(len(backup.saved), 'stream')}"
     output.result(
-        f"{count} messages of {len(backup.saved)} streams are in {plain(str(path))}, read again and complete",
+        f"{amount} {'is' if count == 1 else 'are'} in {plain(str(path))}, read again and complete",
         {"file": str(path), "streams": backup.saved, "messages": count, "bytes": size},
     )
 
@@ -125,7 +126,8 @@ async def _to_storage(
     deleted = upload.deleted
     where = f"{store}#{made.number}"
     output.result(
-        f"{counted(made.messages, 'message')} of {counted(made.streams, 'stream')} are in {plain(where)}; "
+        f"{counted(made.messages, 'message')} of {counted(made.streams, 'stream')} "
+        f"{'is' if made.messages == 1 else 'are'} in {plain(where)}; "
         f"sent {counted(upload.messages, 'message')}, {store.sent} bytes in "
         f"{counted(store.requests, 'request')}"
         + (f"; deleted {counted(len(deleted), 'older backup')}" if deleted else ""),

@@ -32,7 +32,7 @@ from liftbridge.protocol.coverage import (
     describe_uncovered,
     find_uncovered,
 )
-from liftbridge.util.formatting import time_as_text
+from liftbridge.util.formatting import counted, time_as_text
 
 if TYPE_CHECKING:
     from liftbridge.backup.plan import NextBlock, RestoreOptions, RestorePlanner
@@ -287,8 +287,9 @@ async def _restore(options: argparse.Namespace, client: lc.Client, output: Comma
         if uncovered
         else ", read again and complete"
     )
+    amount = f"{counted(restore.messages, 'message')} of {counted(len(streams), 'stream')}"
     output.result(
-        f"{restore.messages} messages of {len(streams)} streams are restored{outcome}",
+        f"{amount} {'is' if restore.messages == 1 else 'are'} restored{outcome}",
         {
             "streams": [each.name for each in streams],
             "messages": restore.messages,
