@@ -41,7 +41,7 @@ def check(made, leader, **others):
 def test_valid_history_has_no_findings():
     made = history()
     assert check(made, log(*VALUES), s1=log(*VALUES)) == []
-    assert made.lost == 0
+    assert made.lost == []
 
 
 def test_loss_of_leader_acked_messages_is_counted():
@@ -50,7 +50,7 @@ def test_loss_of_leader_acked_messages_is_counted():
         made.sends(value)
         made.acks(value, offset, by_all=offset == 0)
     assert check(made, log(b"a", b"c")) == []
-    assert made.lost == 2  # b is nowhere, and c elsewhere
+    assert made.lost == [b"b", b"c"]  # b is nowhere, and c elsewhere
 
 
 @pytest.mark.parametrize(

@@ -194,8 +194,8 @@ def test_leader_without_segments_gets_what_an_outdated_follower_has(tmp_path):
         for file in damaged.glob("*.log"):
             file.unlink()
         leader.start()
+        follower.start()  # a log with a damaged end leads only after all replicas have reported
         assert servers.leader_of(STREAM) is leader
-        follower.start()
         assert values(leader.api(), STREAM, COUNT) == VALUES
         advice = f"liftbridge log repair {damaged} --accept-loss"
         until(lambda: advice in run_command("cluster", "status", "--server", leader.address).out)
