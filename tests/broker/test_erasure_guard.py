@@ -1,0 +1,48 @@
+"""The answers with which a follower that has neither a lease nor a controller may deliver messages."""
+
+import uuid
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from liftbridge.broker.partitions.reading.erasure_guard import ErasureGuard
+from liftbridge.broker.requests import NoResponse
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
+from liftbridge.core.metadata.features import ERASURE_HISTORY_LEVEL as LEVEL
+from liftbridge.core.metadata.model import PartitionRecord
+from liftbridge.core.replication.lease import PartitionLeaderLease
+from liftbridge.net.rpc import RpcFailedError
+from liftbridge.proto.internal_pb2 import ErasureCount
+
+
+@pytest.mark.parametrize(
+    ("answer", "level", "election_ends", "delivers"),
+    [
+        (ErasureCount(leads=True), LEVEL, 60, True),
+        (ErasureCount(leads=True, count=1), LEVEL, 60, False),
+        (ErasureCount(leads=False), LEVEL, 60, False),
+        (NoResponse("it is starting", declined=True), LEVEL, 60, False),
+        (NoResponse("it is too old", declined=True), LEVEL - 1, 60, True),
+        (NoResponse("it is silent", late=True), LEVEL - 1, 60, False),
+        (NoResponse("it is silent", late=True), LEVEL, 3.7, True),
+    ],
+)
+async def test_proofs_of_a_follower(autojump_clock, answer, level, election_ends, delivers):
+    async def ask(*_):
+        return answer
+
+    controller = SimpleNamespace(
+        state=SimpleNamespace(brokers={"a": SimpleNamespace(feature_level=level)}),
+        wait_current=lambda: trio.sleep_until(election_ends),
+    )
+    requests = SimpleNamespace(ask=ask, serve=lambda *_: None)
+    guard = ErasureGuard(controller, requests, PartitionLeaderLease(2), FailureDetectionTimeouts(), None)
+    follower = SimpleNamespace(
+        serves_as_leader=False,
+        stream=SimpleNamespace(stream_id=uuid.UUID(int=1)),
+        metadata=PartitionRecord(0, ("a", "b"), ("a", "b"), "a", 0, 0),
+    )
+    with nullcontext() if delivers else pytest.raises(RpcFailedError):
+        await guard.confirm(follower)
