@@ -83,10 +83,17 @@ class BrokerRegistrationTask:
         state = self._controller.state
         if not (self.impairment and state.in_effect(IMPAIRMENTS_LEVEL)):
             return Impairment.NONE
-        is_safe = state.in_effect(IMPAIRED_TRANSFER_LEVEL) or not could_be_replaced(
-            self._record.broker, self.impairment, state.streams.values()
-        )
-        return self.impairment if is_safe else Impairment.NONE
+        if state.in_effect(IMPAIRED_TRANSFER_LEVEL):
+            return self.impairment
+        # A broker that is known to be unfit gets no leadership while this registration is on its way.
+        record = state.brokers.get(self._record.broker)
+        if (
+            record is None
+            or not record.unfit
+            or could_be_replaced(record.id, self.impairment, state.streams.values())
+        ):
+            return Impairment.NONE
+        return self.impairment
 
     def is_impairment_pending(self) -> bool:
         """Whether the record has another impairment than it should, or this broker could leave more ISRs."""
