@@ -26,7 +26,7 @@ from virtual_cluster.steps import (
 from virtual_cluster.world import world
 
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.client import AckPolicy, LiftbridgeError, Move
+from liftbridge.client import AckPolicy, LiftbridgeError, Move, RpcError
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 
 # Each connection of the leader carries half of what is published.
@@ -137,7 +137,8 @@ class Run:
         async with self.cluster.client(*self.others) as client:
             await (CAUSES | EXCUSED_CAUSES)[name](self.cluster, client, victim)
             if name.startswith("journal"):  # the journal fails at its next write
-                await client.cluster.edit_stream(STREAM, retention_max_bytes=10**9)
+                with suppress(RpcError):  # and if it is the controller's, so does the edit
+                    await client.cluster.edit_stream(STREAM, retention_max_bytes=10**9)
 
     def end_congestion(self):
         self.cluster.network.limit(self.leader, self.others, math.inf)
@@ -186,12 +187,19 @@ async def test_live_leader_hands_over_what_it_has_acked(cluster, cause):
     assert not lost, f"{len(lost)} acked messages are lost"
 
 
-@pytest.mark.parametrize("cause", ["stop", "nats-refused", "syncs-hang", "log-syncs-fail"])
+@pytest.mark.parametrize(
+    ("cause", "role"),
+    [
+        *((cause, "other") for cause in ("stop", "nats-refused", "syncs-hang", "log-syncs-fail")),
+        ("journal-syncs-fail", "other"),
+        ("journal-syncs-fail", "controller"),
+    ],
+)
 @scenario
-async def test_follower_that_stays_behind_is_not_elected(cluster, cause):
-    """Two of four followers get almost nothing, and an election would prefer one of them."""
+async def test_follower_that_stays_behind_is_not_elected(cluster, cause, role):
+    """Most followers get almost nothing, and an election would prefer one of them."""
     run = Run(cluster)
-    await run.start(size=5)
+    await run.start(role, size=5)
     run.end_congestion()
     async with cluster.client() as client:
         controller = await controller_of(client)
@@ -200,7 +208,7 @@ async def test_follower_that_stays_behind_is_not_elected(cluster, cause):
         run.leader, cluster.others(run.leader, controller, complete), BYTES_PER_SECOND / 100
     )
     await trio.sleep(1)
-    await run.cause(cause, run.leader)
+    cluster.tasks.start_soon(run.cause, cause, run.leader)
     with within(8 if cause == "nats-refused" else 20, "another server leads"):
         await until(lambda: leaderships(since=run.began))
     lost = await run.finish()

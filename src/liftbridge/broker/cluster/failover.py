@@ -7,7 +7,7 @@ An impaired server (`verdicts.py`) states its impairment in its registration, wh
 transfers its leaderships (`broker/partitions/leadership/stepping_aside.py`), and passes on the role of the
 controller.
 
-A stuck server cannot rely on its journal, so it cannot name successors. It passes on the role of the
+A stuck server cannot rely on its journal, so it cannot transfer its leaderships. It passes on the role of the
 controller, lets its followers copy what it has acked, and stops sending heartbeats. The controller then
 fences it like a dead server.
 
@@ -39,6 +39,7 @@ from liftbridge.broker.cluster.session_state import SessionEvent
 from liftbridge.broker.cluster.verdicts import GRACE_POLLS, Condition, judge
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.events import AutoResetEvent
+from liftbridge.broker.metadata.forwarding import PROPOSE
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, TEXT, Codec, NoResponse, PeerRequest
@@ -226,8 +227,14 @@ class FailoverService(BaseServerService):
         logger.warning("leaving the work of this server to the others: %s", problem.reason)
         sessions.transition(SessionEvent.HAND_OVER)
         await sessions.hand_over_all()
-        if self._fitness.stuck is not None:
-            sessions.transition(SessionEvent.STOP_HEARTBEATS)
+        if self._fitness.stuck is None:
+            return
+        if (withdrawal := sessions.safe_withdrawal()) is not None:
+            # Without its journal, this server may know neither the controller nor the partition epochs. The
+            # operation needs no such epoch, and servers that are not the controller refuse it.
+            requests = self._cluster.requests
+            await requests.ask_all(requests.linked(), PROPOSE, withdrawal.encode(), CONDITION_TIMEOUT)
+        sessions.transition(SessionEvent.STOP_HEARTBEATS)
 
     # -- the role of the controller
 

@@ -40,7 +40,7 @@ from typing import Any
 import trio
 
 from liftbridge.broker.cluster.registration import BrokerRegistrationTask
-from liftbridge.broker.cluster.session_state import SessionEvent, SessionState
+from liftbridge.broker.cluster.session_state import Fitness, SessionEvent, SessionState
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import (
     BrokerRequestSender,
@@ -93,6 +93,8 @@ class LocalPartitionCallbacks:
         hand_over_all: lets all acks wait for the commit, and waits until the followers that could be elected
             have everything that was acked before (`broker/replication/handover.py`).
         resume_acks: undoes that.
+        safe_successors: after that wait, returns the partitions in which the choice of the next leader
+            matters, each with its leader epoch and a follower that has everything.
         stalled_leaders: returns the followed partitions whose leaders have stalled.
         are_proven_complete: returns whether all local replicas in an ISR have all committed messages.
         write_counters: returns a value that changes whenever a replica stores messages.
@@ -102,6 +104,7 @@ class LocalPartitionCallbacks:
     change_leaders: TransferLeaders
     hand_over_all: Callable[[], Awaitable[None]]
     resume_acks: Callable[[], None]
+    safe_successors: Callable[[], list[tuple[PartitionKey, int, str]]]
     stalled_leaders: Callable[[], Mapping[PartitionKey, LeaderStall]]
     are_proven_complete: Callable[[], bool]
     write_counters: Callable[[], object]
@@ -185,6 +188,19 @@ class BrokerSessionManager:
         assert self.state.gives_up_everything, self.state
         await self._partitions.hand_over_all()
 
+    def safe_withdrawal(self) -> WithdrawReplicasOperation | None:
+        """After `hand_over_all`, return the operation that keeps stalled followers from being elected."""
+        chosen = self._partitions.safe_successors()
+        if not chosen or (epoch := self._registration.epoch) is None:
+            return None
+        return WithdrawReplicasOperation(
+            self._controller.broker,
+            epoch,
+            tuple(key for key, _, _ in chosen),
+            leader_epochs=tuple(leader_epoch for _, leader_epoch, _ in chosen),
+            suggested=tuple((*key, successor) for key, _, successor in chosen),
+        )
+
     async def run(self) -> None:
         """Maintain this broker's session, and all sessions while it is the controller, until cancelled."""
         async with trio.open_nursery() as nursery:
@@ -253,6 +269,11 @@ class BrokerSessionManager:
     ) -> internal_pb2.HeartbeatAnswer | NoResponse:
         leader = self._consensus.core.leader
         seconds = self._timeouts.heartbeat_response
+        if self.state.fitness is Fitness.HANDING_OVER:
+            # Without its journal, this server does not learn of a new controller, which would fence it.
+            async with trio.open_nursery() as nursery:
+                for voter in self._consensus.core.members.voters - {leader, self._consensus.core.node_id}:
+                    nursery.start_soon(HEARTBEAT.send, partial(self._links.ask, voter), heartbeat, seconds)
         if leader is not None and leader != self._consensus.core.node_id:
             # The controller is addressed by its Raft node, because the metadata may not name it yet.
             return await HEARTBEAT.send(partial(self._links.ask, leader), heartbeat, seconds)

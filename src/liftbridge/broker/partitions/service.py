@@ -190,6 +190,7 @@ class PartitionService(BaseServerService):
             self.transfer.change_leaders,
             hand_over_all=partial(departure.wait_for_all_followers, replication.replicator.led.values),
             resume_acks=departure.end,
+            safe_successors=departure.safe_successors,
             stalled_leaders=lambda: replication.stalled_leaders.stalled,
             are_proven_complete=lambda: self.streams.proven,
             write_counters=lambda: (

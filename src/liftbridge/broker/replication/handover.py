@@ -29,6 +29,7 @@ from collections.abc import Callable, Iterable
 import trio
 
 from liftbridge.broker.replication.followers import PartitionFollowerTracker
+from liftbridge.core.metadata.model import PartitionKey
 
 POLL_INTERVAL = 0.02
 # Followers that confirm nothing for this long are given up.
@@ -65,6 +66,20 @@ class Handover:
     def end(self) -> None:
         self.set_partitions(())
         self._lacking = 0
+
+    def safe_successors(self) -> list[tuple[PartitionKey, int, str]]:
+        """Return the partitions in which only some in-sync followers have all acked messages.
+
+        Each comes with its leader epoch and one of those followers.
+        """
+        found = []
+        for followers in self._partitions:
+            machine = followers.machine
+            others = [broker for broker in machine.isr.committed if broker != machine.broker]
+            complete = [broker for broker in others if not machine.lacking_acked(broker)]
+            if 0 < len(complete) < len(others):
+                found.append((followers.key, machine.epoch, complete[0]))
+        return found
 
     async def wait_for_all_followers(self, led: Callable[[], Iterable[PartitionFollowerTracker]]) -> None:
         """Hand over the partitions that `led` returns to every follower that could be elected.
