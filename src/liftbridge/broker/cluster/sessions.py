@@ -272,7 +272,7 @@ class BrokerSessionManager:
         if self.state.fitness is Fitness.HANDING_OVER:
             # Without its journal, this server does not learn of a new controller, which would fence it.
             async with trio.open_nursery() as nursery:
-                for voter in self._consensus.core.members.voters - {leader, self._consensus.core.node_id}:
+                for voter in self._consensus.core.members.voters - {self._consensus.core.node_id}:
                     nursery.start_soon(HEARTBEAT.send, partial(self._links.ask, voter), heartbeat, seconds)
         if leader is not None and leader != self._consensus.core.node_id:
             # The controller is addressed by its Raft node, because the metadata may not name it yet.
