@@ -145,7 +145,6 @@ def _add_create(create: argparse.ArgumentParser) -> None:
     create.add_argument(
         "--replication-factor",
         type=integer(-1),
-        default=1,
         metavar="N",
         help="replicas of each partition, or -1 for one on every server (default: 1, or 3 with the "
         "durability replicated)",
@@ -170,7 +169,7 @@ async def _create(options: argparse.Namespace, client: lc.Client, output: Comman
         options.name,
         subjects,
         partitions=options.partitions,
-        replication_factor=options.replication_factor,
+        replication_factor=1 if options.replication_factor is None else options.replication_factor,
         group=options.group,
         exist_ok=options.if_not_exists,
         **{name: getattr(options, name) for name in CREATABLE},
@@ -187,6 +186,29 @@ async def _create(options: argparse.Namespace, client: lc.Client, output: Comman
         | more_subjects(subjects)
         | ({"created": created} if options.if_not_exists else {}),
     )
+    if created and (raised := await _raised_values(options, client)):
+        output.note(
+            f"stream {plain(options.name)} has {' and '.join(raised)}, because the durability `replicated` "
+            "allows no fewer copies; to accept fewer, create the stream with `--durability standard`"
+        )
+
+
+async def _raised_values(options: argparse.Namespace, client: lc.Client) -> list[str]:
+    """Describe what a new stream has more of than its flags ask for.
+
+    The server cannot warn of this, because clients also send a replication factor of 1 as their default.
+    """
+    raised = []
+    with suppress(lc.LiftbridgeError):  # the stream exists now, even if the login may not describe it
+        if options.replication_factor in (1, 2):
+            replicas = len((await client.stream(options.name)).partitions[0].replicas)
+            if replicas > options.replication_factor:
+                raised.append(f"{replicas} replicas instead of {options.replication_factor}")
+        if options.min_isr == 1:
+            found = (await client.cluster.streams([options.name])).get(options.name)
+            if found is not None and found.settings is not None and (found.settings.min_isr or 1) > 1:
+                raised.append(f"a minimum ISR of {found.settings.min_isr} instead of 1")
+    return raised
 
 
 async def _list(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
