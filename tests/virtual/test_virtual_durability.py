@@ -65,7 +65,7 @@ async def test_new_streams_are_replicated_whatever_the_client_asks_for(cluster):
     for stream in STREAM, DEAD, "__cursors", "__activity":
         await poll_for(REPLICATED, lambda stream=stream: copies("s1", stream))
     assert await copies("s1", "scratch") == SINGLE
-    assert await risks("s1") == {"one_replica": {"scratch"}}
+    assert await risks("s1") == {"one_replica_chosen": {"scratch"}}
 
 
 @pytest.mark.parametrize("how", ["publish", "forwarded", "batch", "append", "subject", "envelope"])

@@ -411,6 +411,7 @@ def _risks(status: ClusterStatus) -> Iterator[HealthFinding]:
         names = [f"{stream}/{partition}" for stream, partition in risk.partitions[:_MAX_PARTITIONS_PER_LINE]]
         names += ["others"] if len(risk.partitions) > len(names) else []
         named = f" ({listed(names)})" if names else ""
+        label = "By choice" if risk.cause == "one_replica_chosen" else "At risk"
         yield HealthFinding(
             f"risk:{risk.cause}",
             "warn" if is_problem else "note",
@@ -418,7 +419,7 @@ def _risks(status: ClusterStatus) -> Iterator[HealthFinding]:
             advice=_sentence(risk.advice).replace("`", ""),
             partitions=risk.partitions,
             summary=risk.reason if is_problem else "",
-            lines=(f"At risk: {plain(risk.reason)}{named}; {plain(risk.advice)}.",),
+            lines=(f"{label}: {plain(risk.reason)}{named}; {plain(risk.advice)}.",),
         )
 
 

@@ -7,7 +7,8 @@ A cluster with fewer than two zones is checked for the loss of a machine instead
 brokers share a machine is reported then, and nothing if all of them share one.
 
 A stream with a single copy is reported in any cluster with several brokers, and so is whatever escapes a
-server's `streams.durability: replicated`.
+server's `streams.durability: replicated`. A single copy with the explicit durability `standard` is a choice,
+so it has a cause of its own and appears under no other.
 
 Tests: tests/core/metadata/test_topology.py.
 """
@@ -23,7 +24,7 @@ from liftbridge.core.metadata.durability import source_of_dead_letters
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.topology import FailureDomains, Topology
 from liftbridge.protocol.names import RESERVED_NAMES
-from liftbridge.protocol.stream_settings import REPLICATED
+from liftbridge.protocol.stream_settings import REPLICATED, STANDARD
 from liftbridge.util.formatting import counted
 
 
@@ -41,18 +42,9 @@ def placement_risks(
     streams: Collection[StreamRecord], members: Collection[RegisteredBroker], voters: Collection[str]
 ) -> Iterator[PlacementRisk]:
     """Yield the risks of a cluster, given its current brokers and the ids of those that vote."""
-    if len(members) > 1 and (lone := [each for each in streams if has_single_copy(each)]):
-        yield PlacementRisk(
-            "one_replica",
-            f"{counted(len(lone), 'stream')} with one replica would not survive the loss of a server",
-            f"run `liftbridge cluster replicas STREAM {min(len(members), 3)}`",
-            [
-                (each.name, partition.id)
-                for each in lone
-                for partition in each.partitions
-                if len(partition.target) == 1
-            ],
-        )
+    if len(members) > 1:
+        yield from _single_copies(streams, min(len(members), 3))
+    streams = [each for each in streams if not _has_chosen_single_copy(each)]
     topology = Topology(members)
     zones = {each.zone for each in members}
     if "" in zones and len(zones) > 1:
@@ -88,6 +80,31 @@ def has_single_copy(stream: StreamRecord) -> bool:
     The source of a mirror has another copy, and the servers choose the replicas of internal streams.
     """
     return stream.fewest_replicas == 1 and stream.mirror is None and stream.name not in RESERVED_NAMES
+
+
+def _has_chosen_single_copy(stream: StreamRecord) -> bool:
+    return has_single_copy(stream) and stream.settings.durability == STANDARD
+
+
+def _single_copies(streams: Iterable[StreamRecord], replicas: int) -> Iterator[PlacementRisk]:
+    """Yield the streams with a single copy. Those that have opted out of more need no remedy."""
+
+    def partitions(some: Iterable[StreamRecord]) -> list[tuple[str, int]]:
+        return [(each.name, part.id) for each in some for part in each.partitions if len(part.target) == 1]
+
+    lone = list(filter(has_single_copy, streams))
+    command = f"`liftbridge cluster replicas STREAM {replicas}`"
+    if others := [each for each in lone if not _has_chosen_single_copy(each)]:
+        reason = f"{counted(len(others), 'stream')} with one replica would not survive the loss of a server"
+        yield PlacementRisk("one_replica", reason, f"run {command}", partitions(others))
+    if chosen := list(filter(_has_chosen_single_copy, lone)):
+        yield PlacementRisk(
+            "one_replica_chosen",
+            f"{counted(len(chosen), 'stream')} with the durability standard and one replica would not "
+            "survive the loss of a server",
+            f"no action is needed if the messages may be lost, and otherwise {command} adds replicas",
+            partitions(chosen),
+        )
 
 
 def durability_risks(
