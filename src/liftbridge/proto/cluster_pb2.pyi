@@ -1198,7 +1198,7 @@ class BeginRestoreResponse(_message.Message):
     def __init__(self, warnings: _Optional[_Iterable[str]] = ..., replication_factor: _Optional[int] = ...) -> None: ...
 
 class RestoreMessagesRequest(_message.Message):
-    __slots__ = ("stream", "partition", "messages", "next_offset", "restore_id", "created", "missing")
+    __slots__ = ("stream", "partition", "messages", "next_offset", "restore_id", "created", "missing", "emptied")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
@@ -1206,6 +1206,7 @@ class RestoreMessagesRequest(_message.Message):
     RESTORE_ID_FIELD_NUMBER: _ClassVar[int]
     CREATED_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
+    EMPTIED_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     messages: _containers.RepeatedScalarFieldContainer[bytes]
@@ -1213,7 +1214,8 @@ class RestoreMessagesRequest(_message.Message):
     restore_id: bytes
     created: int
     missing: _containers.RepeatedCompositeFieldContainer[MissingOffsets]
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[_Iterable[bytes]] = ..., next_offset: _Optional[int] = ..., restore_id: _Optional[bytes] = ..., created: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[MissingOffsets, _Mapping]]] = ...) -> None: ...
+    emptied: int
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[_Iterable[bytes]] = ..., next_offset: _Optional[int] = ..., restore_id: _Optional[bytes] = ..., created: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[MissingOffsets, _Mapping]]] = ..., emptied: _Optional[int] = ...) -> None: ...
 
 class RestoreMessagesResponse(_message.Message):
     __slots__ = ("next_offset",)
