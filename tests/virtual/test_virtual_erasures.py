@@ -13,7 +13,9 @@ from virtual_cluster.servers import choose_leader, files_with, form_quiet, resta
 from virtual_cluster.side_streams import start_mirror
 from virtual_cluster.steps import STREAM
 
+from liftbridge.admin.streams.erasure import DeadLetterErasure, KeyErasureReport, erase_key
 from liftbridge.broker.stream_state.kinds import ErasureHistoryHandler
+from liftbridge.client import Erasure, PendingErasure
 
 CONTROLLER, LEADER, FOLLOWER = "s1", "s2", "s3"
 SECRET = b"ann@example.org"
@@ -190,3 +192,29 @@ async def test_copy_that_was_away_erases_a_key_that_the_leader_had_purged(cluste
         await poll(lambda: files_with(holder, name, b"new"))
         await restart(holder, name)
         assert (await poll(lambda: all_values(name)))[-1] == b"new"
+
+
+@pytest.mark.parametrize("leader", ["has-the-key", "has-purged-the-key"])
+@scenario
+async def test_report_says_what_holds_for_a_key_while_a_server_is_down(cluster, leader):
+    async with replicated_stream(cluster) as client:
+        await send(LEADER, SECRET, key=b"ann")
+        await poll(lambda: files_with(cluster, FOLLOWER, SECRET))
+        await stop(cluster, FOLLOWER)
+        last = await send(LEADER, b"last")
+        if leader == "has-purged-the-key":
+            await client.cluster.purge_stream(STREAM, before_offset=last.offset)
+        report = await erase_key(client, STREAM, b"ann")
+        assert not report.complete
+        assert "is unreadable" in report.summary and "automatically when it returns" in report.summary
+        assert SECRET not in await all_values(LEADER)
+        assert files_with(cluster, FOLLOWER, SECRET)
+        await start(cluster, FOLLOWER)
+        await poll(lambda: not files_with(cluster, FOLLOWER, SECRET))
+
+
+def test_report_does_not_promise_an_erasure_that_was_not_recorded():
+    silent = PendingErasure(FOLLOWER, "it does not answer", working=False)
+    done = Erasure(0, (), (), (LEADER,), (silent,), recorded=False)
+    summary = KeyErasureReport(STREAM, [done], DeadLetterErasure(), has_dead_letters=False).summary
+    assert "automatically" not in summary and "repeat it until it succeeds" in summary

@@ -87,10 +87,17 @@ class KeyErasureReport(ErasureReport):
     @property
     def summary(self) -> str:
         if self.pending:
-            return (
-                f"these servers may still have the key on disk: {self.pending}. Repeat the erasure until it "
-                "succeeds"
+            state = (
+                "the key is unreadable on the servers that answer, but these may still have it on disk: "
+                f"{self.pending}"
             )
+            erasures = *self.partitions, *self.letters.erasures
+            if all(each.recorded or each.offsets for each in erasures if each.pending):
+                return (
+                    f"{state}. The erasure is recorded, so a server that is down erases the key "
+                    "automatically when it returns; repeat the erasure to check"
+                )
+            return f"{state}. The erasure could not be recorded for them, so repeat it until it succeeds"
         if not any(each.offsets for each in self.partitions):
             recorded = "; the erasure is recorded" if all(each.recorded for each in self.partitions) else ""
             return f"no replica of stream {plain(self.stream)} has a message with this key{recorded}"
