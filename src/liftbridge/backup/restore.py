@@ -273,12 +273,19 @@ class StreamRestorer(RestoreDryRun):
         next_offset: int = 0,
         missing: Sequence[range] = (),
     ) -> int:
+        # Erased offsets belong to the log. Before its start, reads would report them as removed.
+        first = offset_of(messages[0]) if messages else next_offset
+        inventory = self._inventory.of(stream.plan.source.description.name, number)
+        lacked = *missing, *(offsets for _, offsets in inventory.missing)
+        ends = (each.stop for each in lacked if each and each.start < first)
+        start = max([stream.selection.starts.get(number, 0), *ends])
         return await self._client.cluster.restore_messages(
             stream.name,
             number,
             messages,
             next_offset=next_offset,
             missing=missing,
+            emptied=max(0, first - start),
             restore_id=stream.restore_id,
             created=stream.created,
             timeout=self._timeout,

@@ -16,9 +16,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from itertools import dropwhile
+from itertools import takewhile
 
-from liftbridge.broker.stream_state.messages import expiry_of
+from liftbridge.broker.stream_state.messages import expiry_of, offset_of
 from liftbridge.core.placeholders import placeholder_for
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.coverage import Period
@@ -34,10 +34,12 @@ class RestoreMessageFilter:
 
     Attributes:
         cuts: the next offsets of the partitions that end earlier than in the backup.
+        starts: the offset after the last message that was too old, in the partitions that have one.
     """
 
     def __init__(self, period: Period, letters_end: int = 0, *, compacted: bool = False) -> None:
         self.cuts: dict[int, int] = {}
+        self.starts: dict[int, int] = {}
         self._period = period
         self._begun: set[int] = set()  # the partitions that have reached the start of the period
         self._compacted = compacted
@@ -46,7 +48,9 @@ class RestoreMessageFilter:
     def of(self, partition: int, messages: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
         """Filter the next messages of a partition. Returns those to store, and those that readers get."""
         if self._period.has_start and partition not in self._begun:
-            messages = list(dropwhile(self._is_too_old, messages))
+            if old := list(takewhile(self._is_too_old, messages)):
+                self.starts[partition] = offset_of(old[-1]) + 1
+            messages = messages[len(old) :]
             if messages:
                 self._begun.add(partition)
         if self._period.has_end:

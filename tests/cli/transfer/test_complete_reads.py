@@ -349,6 +349,30 @@ def restore_of_messages_that_only_a_backup_has(scene):
     return {}
 
 
+def restore_after_an_erasure(scene, source, *remaining):
+    """The erased message is the first one, so the copy has no message at its first offset."""
+    scene.start()
+    scene.publish("erased", *remaining)
+    cli(scene.server, "stream", "delete-message", NAME, "0")
+    del scene.times["erased"]
+    scene.end()
+    move_to_another_server(scene, lambda _, other: cli(other, "restore", source, *scene.period[:2]))
+    scene.end()  # a backup has no empty stream that was created after the period
+    return {}
+
+
+def restore_of_a_bucket_whose_only_message_is_erased(scene):
+    return restore_after_an_erasure(scene, scene.url)
+
+
+def restore_of_a_bucket_whose_first_message_is_erased(scene):
+    return restore_after_an_erasure(scene, scene.url, "a")
+
+
+def restore_of_a_file_whose_first_message_is_erased(scene):
+    return restore_after_an_erasure(scene, scene.file, "a")
+
+
 def copy_of_a_stream_with_a_hole(scene):
     causes = offsets_given_up(scene)
     note = cli(scene.server, "stream", "copy", NAME, fresh(), "--partitions", "2").err
@@ -421,6 +445,9 @@ SCENES = [
     restore_of_a_file_with_a_hole,
     restore_of_a_hole_between_backups,
     restore_of_messages_that_only_a_backup_has,
+    restore_of_a_bucket_whose_only_message_is_erased,
+    restore_of_a_bucket_whose_first_message_is_erased,
+    restore_of_a_file_whose_first_message_is_erased,
     copy_of_a_stream_with_a_hole,
     snapshot_within_the_period,
     snapshot_after_the_period,
@@ -629,6 +656,23 @@ def test_period_without_a_start_lacks_removed_messages_only_if_it_ends_among_the
             ["a"],
         )  # a reverse read begins at the first message from its start time on
         check(scene, ([], uncovered), causes[kind])
+
+
+@pytest.mark.parametrize("left_out", ["purged", "too old"])
+def test_restored_replicas_begin_between_the_messages_left_out_and_the_erased_ones(scene, left_out):
+    servers, _ = start_cluster(scene)
+    scene.publish("left out", ackPolicy=api_pb2.ALL)
+    if left_out == "purged":
+        scene.purge(1)
+    scene.back_up(scene.url)
+    flags = scene.flag("--from", time.time_ns() if left_out == "too old" else None)
+    scene.publish("erased", "a", ackPolicy=api_pb2.ALL)
+    cli(scene.server, "stream", "delete-message", NAME, "1")
+    scene.end()
+    for source in (scene.file, scene.url):
+        cli(scene.server, "restore", source, *flags, "--as", name := fresh())
+        servers.wait_in_sync(name, 2)
+        assert column(scene.server, name, "first") == {0: 1}
 
 
 def test_partitions_that_are_read_together_share_one_check_and_one_note(scene, caplog):

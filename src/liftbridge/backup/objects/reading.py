@@ -24,6 +24,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import takewhile
 from typing import NamedTuple, TypeVar
 
 from liftbridge.backup.file_format import BackupFileError
@@ -234,8 +235,7 @@ class ObjectBackupReader:
         report([each for inventory in inventories for each in find_uncovered(inventory, period)])
         missing = {(each.stream, each.partition): each.missing for each in inventories}
         objects_by_partition = [
-            # Restored queues may refer to dead letters of any time.
-            (each, objects_in(each.objects, Period() if each.stream.endswith(DEAD_LETTER_SUFFIX) else period))
+            (each, objects_in(each.objects, _period_of(each, period)))
             for each in manifest.all_partitions()
             if not streams or is_or_follows(each.stream, streams)
         ]
@@ -253,8 +253,12 @@ class ObjectBackupReader:
             end.removed.extend(partition.overtaken)
             for _, offsets in missing.get((partition.stream, partition.partition), ()):
                 end.removed.add(first=offsets.start, next=offsets.stop)
+            start = _start_of(partition, end.removed, _period_of(partition, period))
+            end.removed.add(next=start)
             for blocks in self._trimmed(manifest, partition, some, contents):
                 for block in blocks:
+                    if not end.messages:
+                        block.messages.removed.add(next=start)
                     end.messages += len(block.messages.messages)
                     end.checksum = checksum_of(block.messages.messages, end.checksum)
                     yield block
@@ -307,6 +311,20 @@ class ObjectBackupReader:
             f"with it the messages from {time_as_text(stored.first_time)} to "
             f"{time_as_text(stored.newest_time)}; use another backup or period. {_LIST.format(self.store)}"
         )
+
+
+def _period_of(partition: backup_pb2.StoredPartition, period: Period) -> Period:
+    """Return the period to restore. Restored queues may refer to dead letters of any time."""
+    return Period() if partition.stream.endswith(DEAD_LETTER_SUFFIX) else period
+
+
+def _start_of(
+    partition: backup_pb2.StoredPartition, removed: Iterable[backup_pb2.OffsetRange], period: Period
+) -> int:
+    """Return the start of a partition, which is after the last object that was left out as too old."""
+    too_old = takewhile(lambda each: each.newest_time < period.since, partition.objects)
+    ends = *(each.last_offset + 1 for each in too_old), *(each.next for each in removed if not each.first)
+    return max([partition.first_offset, *ends])
 
 
 def _end_of(

@@ -39,7 +39,7 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
-from liftbridge.broker.partitions.appended_copies import append_copies
+from liftbridge.broker.partitions.appended_copies import MAX_OFFSET_GAP, append_copies
 from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.availability import led_elsewhere_error
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
@@ -290,6 +290,8 @@ class RestoreHandler:
                 text = f"{partition} accepts messages, so none can be restored; begin the restore again"
                 raise rpc_error(Reason.ABORTED, text)
             first = messages[0].offset if messages else request.next_offset
+            if 0 < request.emptied <= MAX_OFFSET_GAP:
+                first -= request.emptied
             if replica_log.log.next_offset == 0 and first > 0:
                 try:
                     await leader_role.begin_at(first)

@@ -195,6 +195,7 @@ class ClusterBackupMixin(ClusterMixinBase):
         *,
         next_offset: int = 0,
         missing: Sequence[range] = (),
+        emptied: int = 0,
         restore_id: bytes = b"",
         created: int = 0,
         timeout: float | None = None,
@@ -206,6 +207,8 @@ class ClusterBackupMixin(ClusterMixinBase):
             messages: Encoded `Message`s in offset order.
             next_offset: The partition's next offset, if it does not directly follow the last message.
             missing: Offsets whose messages the copy lacks. Reads of their period will report them as lost.
+            emptied: How many offsets directly before the partition's first message were emptied by erasure,
+                compaction or expiry. Reads report the offsets before those as removed.
             restore_id: The id that was passed to `begin_restore`.
             created: The new stream's `creation_timestamp`, for older servers that ignore `restore_id`.
 
@@ -218,6 +221,7 @@ class ClusterBackupMixin(ClusterMixinBase):
             messages=messages,
             next_offset=next_offset,
             missing=[{"first": each.start, "next": each.stop} for each in missing],
+            emptied=emptied,
             restore_id=restore_id,
             created=created,
         )
