@@ -8,7 +8,8 @@
 # - A reader is served only while its task sleeps, so the two never send at the same time.
 # - Whatever is not an ordinary commit wakes the task: a gap, damage, data that is not in memory, a full outlet, the end
 #   of the range, or a change of the partition. The task checks whether the partition may be read before it sleeps.
-# - A follower whose lease has expired may have missed an erasure, and leaves the commit to the tasks (erasure_guard.py).
+# - A follower whose lease has expired may have missed an erasure, and leaves the commit to the tasks
+#   (erasure_guard.py).
 # - A sleeping watcher's filter matches no message between its own offset and the shared position.
 
 REPORT_OFFSETS = 65_536
