@@ -322,6 +322,19 @@ def mirror_of_a_source_with_a_hole(scene):
     return dict.fromkeys((*LIVE, "file", "bucket"), "lost")
 
 
+def mirror_of_a_source_whose_first_message_is_erased(scene):
+    source = scene.stack.enter_context(Server(scene.directory / "source"))
+    create(source.api(), NAME)
+    scene.publish("erased", "a", server=source)
+    cli(source, "stream", "delete-message", NAME, "0")
+    start_mirror(scene, source)
+    wait_copied(scene.server, NAME, 2)
+    del scene.times["erased"]
+    scene.until = scene.times["a"]
+    scene.back_up()
+    return {}
+
+
 def move_to_another_server(scene, command):
     """Run `command(original, other)`, and continue with the other server and with backups of its own."""
     other = scene.stack.enter_context(Server(scene.directory / "other", CONFIG))
@@ -442,6 +455,7 @@ SCENES = [
     lagging_mirror,
     mirror_that_was_overtaken,
     mirror_of_a_source_with_a_hole,
+    mirror_of_a_source_whose_first_message_is_erased,
     restore_of_a_file_with_a_hole,
     restore_of_a_hole_between_backups,
     restore_of_messages_that_only_a_backup_has,

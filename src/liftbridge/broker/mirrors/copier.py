@@ -81,6 +81,7 @@ class _SourceSubscription:
             offset at which the source continues.
         held: the first messages of an append, which are stored together with the rest.
         lost: the offsets below `lost_known_to` whose messages the source has lost.
+        start: the offset at which the source's log begins, if the source has said so.
     """
 
     source: MirrorSourceStreamClient
@@ -94,6 +95,7 @@ class _SourceSubscription:
     held: list[api_pb2.Message] = field(default_factory=list)
     lost: OffsetRanges = ()
     lost_known_to: int = 0
+    start: int = LATEST
 
 
 class MirrorMessageCopier:
@@ -350,7 +352,7 @@ class MirrorMessageCopier:
         end = messages[-1].offset + 1 if messages else first
         new = len(messages) - bisect_left(messages, first, key=attrgetter("offset"))
         lost = await self._lost_in_source(reading, first, end) if new < end - first else ()
-        await self._target.store(messages, size)
+        await self._target.store(messages, size, reading.start)
         await self._target.record_missing(lost)
 
     async def _lost_in_source(self, reading: _SourceSubscription, first: int, end: int) -> OffsetRanges:
@@ -367,6 +369,9 @@ class MirrorMessageCopier:
             reading.lost = joined((offsets.start, offsets.stop) for offsets in lost)
             # A server before release 0.9.0 cannot tell, so it is not asked again.
             reading.lost_known_to = inventory.end if inventory.end >= 0 else LATEST
+            if inventory.end >= 0:
+                leading = (offsets.stop for _, offsets in inventory.missing if offsets.start == 0)
+                reading.start = max(leading, default=0)
         return overlap(reading.lost, [(first, end)])
 
     def _check_keyed(self, messages: Sequence[api_pb2.Message]) -> None:
@@ -391,7 +396,7 @@ class MirrorMessageCopier:
         if not removed:  # the rest of this append has expired or was erased
             await self._store(reading, held, 0)
         lost = () if removed else await self._lost_in_source(reading, self._target.next_offset, offset)
-        await self._target.skip_to(offset, removed=removed)
+        await self._target.skip_to(offset, reading.start, removed=removed)
         await self._target.record_missing(lost)
 
     async def _keep_confirmation(self, reading: _SourceSubscription) -> None:

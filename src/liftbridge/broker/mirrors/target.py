@@ -19,7 +19,7 @@ import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
-from liftbridge.broker.partitions.appended_copies import append_copies
+from liftbridge.broker.partitions.appended_copies import MAX_OFFSET_GAP, append_copies
 from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
@@ -98,21 +98,24 @@ class MirrorWriter:
         if self._data.high_watermark + 1 >= self.next_offset:
             self._uncommitted = 0
 
-    async def store(self, messages: Sequence[api_pb2.Message], size: int) -> None:
-        """Append the messages that the log does not have yet. `size` is the byte size of `messages`."""
+    async def store(self, messages: Sequence[api_pb2.Message], size: int, start: int) -> None:
+        """Append the messages that the log does not have yet.
+
+        `size` is the byte size of `messages`, and `start` the offset at which the source's log begins.
+        """
         if messages and messages[-1].offset >= self.next_offset:
-            await self._begin_at(messages[0].offset)
+            await self._begin_at(messages[0].offset, start)
             append_copies(self._leading, self._data.log, messages)
             self._data.received.record(messages[-1].timestamp)
             self._uncommitted += size
             self.appended_at = trio.current_time()
 
-    async def skip_to(self, offset: int, *, removed: bool) -> None:
+    async def skip_to(self, offset: int, start: int, *, removed: bool) -> None:
         """Advance the log's next offset to `offset`, skipping a range in which the source has no messages.
 
         `removed` is true if retention or a purge removed the skipped messages, which is reported as a loss.
         """
-        await self._begin_at(offset)
+        await self._begin_at(offset, offset if removed else start)
         first = self.next_offset
         if offset > first:
             append_copies(self._leading, self._data.log, (), offset)
@@ -136,9 +139,14 @@ class MirrorWriter:
                 "mirror %s: readers are not told of these offsets: %s", self.partition, error.text
             )
 
-    async def _begin_at(self, offset: int) -> None:
-        """If the log has never had a message, make it start at `offset`, the source's first offset."""
+    async def _begin_at(self, first: int, start: int) -> None:
+        """If the log has never had a message, make it begin at `start`, like the source's, or at `first`.
+
+        The offsets from `start` to `first` were erased, compacted or expired. Before the start of the log,
+        reads would report them as removed.
+        """
         self.mirror()
+        offset = start if 0 <= first - start <= MAX_OFFSET_GAP else first
         if self.next_offset == 0 and offset > 0:
             await self._leading.begin_at(offset)
             # Followers must move their log start before they get messages.
