@@ -366,6 +366,10 @@ class DamageChecks:
             reading.reported.append(range(first, last + 1))
             if last >= max(self._ledger.acked).offset:
                 return
+            # The log may also have lost its last messages without a trace, so that it ends with the hole.
+            partition = await rpc(server, "FetchPartitionMetadata", stream=STREAM)
+            if last == partition.metadata.newestOffset:
+                return
             position = {"startPosition": api_pb2.OFFSET, "startOffset": last + 1}
 
     # The cluster.
