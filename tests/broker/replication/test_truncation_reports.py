@@ -12,7 +12,8 @@ from liftbridge.core.replication.verdict import TruncationLoss
 
 def replica(kept, cut=lambda offset: offset):
     maintenance = SimpleNamespace(set_aside=lambda _: kept, truncate=cut, begin_at=cut)
-    return SimpleNamespace(log=SimpleNamespace(next_offset=9, maintenance=maintenance))
+    log = SimpleNamespace(next_offset=9, last_epoch=3, maintenance=maintenance)
+    return SimpleNamespace(log=log, metadata=SimpleNamespace(leader_epoch=5), last_transfer=(0, 0))
 
 
 async def test_loss_is_shown_for_a_limited_time(mock_clock):
