@@ -215,6 +215,20 @@ async def test_follower_that_stays_behind_is_not_elected(cluster, cause, role):
     assert not lost, f"{len(lost)} acked messages are lost"
 
 
+@pytest.mark.parametrize("second_cause", ["journal-syncs-fail", "pause-and-drain"])
+@scenario
+async def test_leader_whose_log_is_opened_again_does_not_ack_ahead_of_its_withdrawal(cluster, second_cause):
+    run = Run(cluster)
+    await run.start()
+    await trio.sleep(3)
+    await run.cause("task-raises", run.leader)
+    await trio.sleep(0.5)
+    await run.cause(second_cause, run.leader)
+    await trio.sleep(14)
+    lost = await run.finish()
+    assert not lost, f"{len(lost)} acked messages are lost"
+
+
 @pytest.mark.parametrize("releases_ago", ["1", "2"])
 @scenario
 async def test_impaired_leader_hands_over_during_an_upgrade(cluster, releases_ago):

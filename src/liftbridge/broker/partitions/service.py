@@ -47,7 +47,6 @@ from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.periodic import next_check
-from liftbridge.broker.replication.handover import Handover
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.replication.value_comparison import CurrentValueComparator
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
@@ -184,13 +183,12 @@ class PartitionService(BaseServerService):
             ),
         )
         self._failover = services[FailoverService]
-        departure = Handover()
         self.local = LocalPartitionCallbacks(
             self.streams.positions,
             self.transfer.change_leaders,
-            hand_over_all=partial(departure.wait_for_all_followers, replication.replicator.led.values),
-            resume_acks=departure.end,
-            safe_successors=departure.safe_successors,
+            hand_over_all=replication.replicator.hand_over_all,
+            resume_acks=replication.replicator.resume_acks,
+            safe_successors=replication.replicator.departure.safe_successors,
             stalled_leaders=lambda: replication.stalled_leaders.stalled,
             are_proven_complete=lambda: self.streams.proven,
             write_counters=lambda: (

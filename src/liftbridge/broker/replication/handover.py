@@ -16,7 +16,8 @@ only while their followers make progress. A leader that reaches none counts as c
 everything, those that stay behind leave the ISR, so that they neither delay the change nor win the election.
 
 Invariant: no ack is sent ahead of the commit between the beginning of a handover and its end, or while a
-proposed change of the leader can still be applied (`core/replication/leader.py`).
+proposed change of the leader can still be applied (`core/replication/leader.py`). That includes a leadership
+that begins meanwhile, for example because a log was opened again (`PartitionReplicator.lead`).
 
 Tests: tests/virtual/test_virtual_acked.py.
 """
@@ -32,8 +33,11 @@ from liftbridge.broker.replication.followers import PartitionFollowerTracker
 from liftbridge.core.metadata.model import PartitionKey
 
 POLL_INTERVAL = 0.02
-# Followers that confirm nothing for this long are given up.
-STALL_TIMEOUT = 6.0
+# Followers that confirm nothing for this long are given up. By default, they would report their leader as
+# stalled after the same time. A congested link can be busy for seconds with the batches of an ended session.
+STALL_TIMEOUT = 15.0
+# The same, if each of their partitions has another follower with all acked messages.
+SHORT_STALL_TIMEOUT = 6.0
 
 logger = logging.getLogger("liftbridge.replication")
 
@@ -63,6 +67,12 @@ class Handover:
             if followers not in self._partitions:
                 followers.end_handover()
 
+    def add(self, followers: PartitionFollowerTracker) -> None:
+        """Let the acks of one more partition wait for the commit."""
+        if followers not in self._partitions:
+            self._partitions[followers] = None
+            followers.begin_handover()
+
     def end(self) -> None:
         self.set_partitions(())
         self._lacking = 0
@@ -81,6 +91,11 @@ class Handover:
                 found.append((followers.key, machine.epoch, complete[0]))
         return found
 
+    def _has_successors(self) -> bool:
+        """Whether each partition in which a follower lacks acked messages has one that does not."""
+        safe = {key for key, _, _ in self.safe_successors()}
+        return all(followers.key in safe for followers in self._partitions if followers.lacking_acked())
+
     async def wait_for_all_followers(self, led: Callable[[], Iterable[PartitionFollowerTracker]]) -> None:
         """Hand over the partitions that `led` returns to every follower that could be elected.
 
@@ -94,7 +109,10 @@ class Handover:
                 self._progress_at = trio.current_time()
             if not lacking:
                 return
-            if trio.current_time() >= self._progress_at + STALL_TIMEOUT:
+            stalled_for = trio.current_time() - self._progress_at
+            if stalled_for >= STALL_TIMEOUT or (
+                stalled_for >= SHORT_STALL_TIMEOUT and self._has_successors()
+            ):
                 logger.warning(
                     "followers have stopped copying from this server, so the new leaders of its partitions "
                     "may lack messages that it has acked with the policy LEADER"

@@ -34,6 +34,7 @@ from liftbridge.broker.replication.followers import (
     LedPartitionRegistry,
     PartitionFollowerTracker,
 )
+from liftbridge.broker.replication.handover import Handover
 from liftbridge.broker.replication.replica import FollowerListener, ReplicatedLog, isolated, key_of
 from liftbridge.broker.replication.truncations import TruncationReporter
 from liftbridge.broker.time_slices import in_slices
@@ -61,6 +62,21 @@ class _PerLeaderFetcherGroup:
         self.fetchers: dict[PartitionKey, ReplicaFetcher] = {}
         self.link: LinkToLeader | None = None
         self.scope = trio.CancelScope()
+
+
+class _Withdrawal:
+    """A request to withdraw a replica that can still be applied. It replaces an `earlier` one.
+
+    Attributes:
+        handover: has the leaderships of the replica that have begun since the first request.
+        waiting: the scope in which an unknown outcome is awaited.
+    """
+
+    def __init__(self, earlier: _Withdrawal | None) -> None:
+        self.handover: Handover = Handover() if earlier is None else earlier.handover
+        self.waiting = trio.CancelScope()
+        if earlier is not None:
+            earlier.waiting.cancel()
 
 
 class PartitionReplicator:
@@ -101,6 +117,9 @@ class PartitionReplicator:
         self.lease = lease
         self.other_appends = 0
         self.truncations = TruncationReporter()
+        self.departure = Handover()
+        self._is_departing = False
+        self._withdrawals: dict[PartitionKey, _Withdrawal] = {}
         self._led = LedPartitionRegistry(
             controller, lease, max_lag, fill_rate, lambda: self.other_appends, peers.read_cycle
         )
@@ -114,6 +133,10 @@ class PartitionReplicator:
     def lead(self, partition: ReplicatedLog) -> PartitionFollowerTracker:
         """Start leading a partition. The new leader epoch must already be recorded in its log."""
         followers = self._led.begin(partition)
+        if self._is_departing:
+            self.departure.add(followers)
+        if (withdrawal := self._withdrawals.get(followers.key)) is not None:
+            withdrawal.handover.add(followers)
         if any(followers.key in follower.early_fetches for follower in self._led.links):
             self.spawn(partial(self._led.handle_early_fetches, followers.key))
         return followers
@@ -122,6 +145,15 @@ class PartitionReplicator:
     def led(self) -> Mapping[PartitionKey, PartitionFollowerTracker]:
         """A live view of the followers of each replicated partition that this broker leads."""
         return self._led.partitions
+
+    async def hand_over_all(self) -> None:
+        """Hand over every partition that this broker leads, or begins to lead before `resume_acks`."""
+        self._is_departing = True
+        await self.departure.wait_for_all_followers(self.led.values)
+
+    def resume_acks(self) -> None:
+        self._is_departing = False
+        self.departure.end()
 
     def follow(self, partition: ReplicatedLog, listener: FollowerListener) -> ReplicaFetcher:
         """Start to follow the current leader of a partition."""
@@ -231,11 +263,19 @@ class PartitionReplicator:
     def withdraw(self, partition: ReplicatedLog, *, lost: bool) -> None:
         """Ask the controller to take this unusable replica out of service, so that another one leads."""
         if len(partition.metadata.replicas) > 1 and self.broker_epoch:
-            self.spawn(partial(self._withdraw, partition, lost))
+            key = key_of(partition)
+            withdrawal = self._withdrawals[key] = _Withdrawal(self._withdrawals.get(key))
+            self.spawn(partial(self._withdraw, partition, lost, withdrawal))
 
-    async def _withdraw(self, partition: ReplicatedLog, lost: bool) -> None:
-        operation = WithdrawReplicasOperation(self.broker, self.broker_epoch, (key_of(partition),), lost)
+    async def _withdraw(self, partition: ReplicatedLog, lost: bool, withdrawal: _Withdrawal) -> None:
+        key = key_of(partition)
+        operation = WithdrawReplicasOperation(self.broker, self.broker_epoch, (key,), lost)
         try:
             await self._controller.propose(operation)
         except MetadataError as error:
             logger.warning("%s: this replica could not be withdrawn: %s", partition, error.text)
+            with withdrawal.waiting:
+                await self._controller.wait_current()  # it may have been committed nevertheless
+        if self._withdrawals.get(key) is withdrawal:
+            del self._withdrawals[key]
+            withdrawal.handover.end()
