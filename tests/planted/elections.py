@@ -18,7 +18,7 @@ ELECTIONS = (
     ),
     Bug(
         "tail-is-truncated-quietly",
-        [Edit("broker/replication/truncations.py", "not any(action.loss)", "not action.loss.committed")],
+        [Edit("broker/replication/truncations.py", "(action.loss.tail and not follows_transfer)", "False")],
         ("tests/virtual/test_virtual_truncations.py::test_fenced_leader_reports_its_tail",),
     ),
 )
