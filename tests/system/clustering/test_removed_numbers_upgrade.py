@@ -14,7 +14,7 @@ pytestmark = pytest.mark.long
 def test_follower_catches_up_with_a_purged_log_of_another_release(tmp_path, is_leader_released):
     servers = Servers(tmp_path, 3, NO_FAILOVER)
     for server in servers.all:
-        server.environment = released.environment(released.LATEST)
+        server.environment = released.environment(released.RELEASES["0.7.0"])
     with servers:
         stream = create(servers.any_api(), replicationFactor=3, segmentMaxBytes={"value": 500})
         leader = servers.leader_of(stream)
@@ -37,7 +37,7 @@ def test_follower_catches_up_with_a_purged_log_of_another_release(tmp_path, is_l
         assert bool(list(leader.data_dir.glob("streams/*/0/producers"))) != is_leader_released
 
         assert upgraded.stop() == 0
-        upgraded.environment = released.environment(released.LATEST)
+        upgraded.environment = released.environment(released.RELEASES["0.7.0"])
         upgraded.start()
         servers.wait_in_sync(stream, 3)
         assert publish(upgraded.api(), stream, ackPolicy="ALL").offset == 11
