@@ -21,13 +21,14 @@ from virtual_cluster.steps import (
     prepare,
     until,
     wait_healthy,
+    wait_line,
     within,
 )
 from virtual_cluster.world import world
 
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.client import AckPolicy, LiftbridgeError, Move, RpcError
-from liftbridge.core.metadata.features import FEATURE_LEVEL
+from liftbridge.core.metadata.features import FEATURE_LEVEL, IMPAIRMENTS_LEVEL
 
 # Each connection of the leader carries half of what is published.
 BYTES_PER_SECOND = 100_000
@@ -233,6 +234,21 @@ async def test_leader_whose_log_is_opened_again_does_not_ack_ahead_of_its_withdr
 @scenario
 async def test_impaired_leader_hands_over_during_an_upgrade(cluster, releases_ago):
     lost = await replace_congested_leader(cluster, "nats-refused", level=FEATURE_LEVEL - int(releases_ago))
+    assert not lost, f"{len(lost)} acked messages are lost"
+
+
+@scenario
+async def test_pause_during_an_upgrade_does_not_let_the_registration_replace_the_leader(cluster):
+    """The publisher resumes the partition while the registration is on its way."""
+    run = Run(cluster)
+    await run.start(level=IMPAIRMENTS_LEVEL)
+    await run.cause("slow-network", run.leader)
+    await wait_line("failing over to other servers")
+    async with cluster.client(*run.others) as client:
+        await trio.sleep(0.5)  # until the server is known to be unfit
+        await client.pause_stream(STREAM)
+    await trio.sleep(5)
+    lost = await run.finish()
     assert not lost, f"{len(lost)} acked messages are lost"
 
 

@@ -116,9 +116,10 @@ def test_registration_takes_no_leadership_that_was_not_foreseen(impairment):
     assert cluster.roles == ("a", "abc")
     for synced in (False, True):
         older = Cluster(level=IMPAIRMENTS_LEVEL, synced=synced)
-        is_foreseen = could_be_replaced("a", impairment, older.state.streams.values())
-        older.register("a", impairment)
-        assert (older.partition.leader != "a") == is_foreseen
+        assert [could_be_replaced(name, older.state.streams.values()) for name in "ab"] == [True, False]
+        older.register("b", impairment)
+        assert older.partition.leader == "a"
+    assert not could_be_replaced("a", Cluster("a", min_isr=1).state.streams.values())
 
 
 def test_transfers_spread_the_leaders_and_take_the_broker_out_of_their_isrs():

@@ -87,11 +87,7 @@ class BrokerRegistrationTask:
             return self.impairment
         # A broker that is known to be unfit gets no leadership while this registration is on its way.
         record = state.brokers.get(self._record.broker)
-        if (
-            record is None
-            or not record.unfit
-            or could_be_replaced(record.id, self.impairment, state.streams.values())
-        ):
+        if record is None or not record.unfit or could_be_replaced(record.id, state.streams.values()):
             return Impairment.NONE
         return self.impairment
 

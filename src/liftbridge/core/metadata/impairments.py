@@ -97,12 +97,13 @@ def replace_impaired_leader(
     return set_leader(partition, successor, index, guarantees) if successor else partition
 
 
-def could_be_replaced(broker: str, impairment: Impairment, streams: Iterable[StreamRecord]) -> bool:
-    """Whether `replace_impaired_leader` could take a partition from a broker, now or after an ISR change."""
+def could_be_replaced(broker: str, streams: Iterable[StreamRecord]) -> bool:
+    """Whether `replace_impaired_leader` could take a partition from a broker.
+
+    The ISR, the pause and the settings of a partition may all change before a registration is applied.
+    """
     return any(
-        partition.leader == broker
-        and len(partition.replicas) > 1
-        and _relevant(impairment, partition, stream.guarantees)
+        partition.leader == broker and len(partition.replicas) > 1
         for stream in streams
         for partition in stream.partitions
     )
