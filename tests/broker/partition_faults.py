@@ -189,7 +189,7 @@ class Scene:
     @property
     def partition(self) -> PartitionReplica:
         """The partition with the fault."""
-        found = self.services[PartitionService].streams.partition(self.stream, 0)
+        found = self.services[PartitionService].replicas.partition(self.stream, 0)
         assert found is not None, "it has gone"
         return found
 

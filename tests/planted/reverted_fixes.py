@@ -40,7 +40,7 @@ REVERTED_FIXES = (
                 "return getattr(self._controller.state.brokers.get(self.broker), 'epoch', 0)",
             ),
             Edit(
-                "broker/partitions/streams.py",
+                "broker/partitions/replicas.py",
                 "replicator.broker_epoch != 0",
                 "replicator._broker_epoch() != 0",
             ),

@@ -54,7 +54,7 @@ def at_disk(action):
 def raise_in_task(cluster, name):
     world.planted_error = PlantedError
     with cluster.inside(name) as services:
-        for replica in services[PartitionService].streams:
+        for replica in services[PartitionService].replicas:
             if replica.stream.name == STREAM:
                 replica.replica_log.contain("append", PlantedError())
 

@@ -210,7 +210,7 @@ async def test_scrub_reports_a_value_that_only_one_replica_has(cluster, remedy):
         await fill_and_wait(client, 2.5)
         for name in "s1", "s2":  # as earlier releases did
             with cluster.inside(name) as services:
-                log = services[PartitionService].streams.partition(STREAM, 0).log
+                log = services[PartitionService].replicas.partition(STREAM, 0).log
                 log.maintenance.compact(1, 4, DiskBandwidthThrottle(), removal=DeletionRemoval(2))
         await start(cluster, "s3")
         await poll(lambda: status_text(client), lambda text: "offset 0 is current only on s3" in text)

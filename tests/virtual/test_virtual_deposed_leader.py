@@ -18,8 +18,11 @@ async def test_leader_is_fenced_while_it_waits_for_the_messages_from_before_a_pa
     await prepare(cluster, "s2")
     cluster.lose_nats("s2", "silent")  # so the pause waits for NATS
     with cluster.inside("s2") as services:
-        controller, streams = services[ClusterService].controller, services[PartitionService].streams
-        stream_id, role = controller.state.streams[STREAM].stream_id, streams.partition(STREAM, 0).leader_role
+        controller, replicas = services[ClusterService].controller, services[PartitionService].replicas
+        stream_id, role = (
+            controller.state.streams[STREAM].stream_id,
+            replicas.partition(STREAM, 0).leader_role,
+        )
         await controller.propose(PauseStreamOperation(STREAM, stream_id, (0,), False, 1))
         await controller.propose(ResumeStreamOperation(STREAM, stream_id, (0,), 2))
         assert not role.ended
@@ -27,4 +30,4 @@ async def test_leader_is_fenced_while_it_waits_for_the_messages_from_before_a_pa
         await controller.propose(ChangeLeadersOperation((LeaderChange(stream_id, 0, epoch, "s3"),)))
         assert role.ended
     cluster.network.heal()
-    await poll(lambda: streams.partition(STREAM, 0).state is ReplicaState.FOLLOWING)
+    await poll(lambda: replicas.partition(STREAM, 0).state is ReplicaState.FOLLOWING)

@@ -29,7 +29,7 @@ async def create(cluster, client):
 
 def log_end(cluster):
     with cluster.inside(LEADER) as services:
-        partitions = services[PartitionService].streams.of_stream(STREAM)
+        partitions = services[PartitionService].replicas.of_stream(STREAM)
         return next(each for each in partitions if each.metadata.id == 0).log.next_offset
 
 

@@ -76,7 +76,7 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
         stream, model = state.streams["orders"], state.partition("orders", 0)
         (successor,) = set(model.replicas) - {model.leader}
         old, new = (
-            services[each][PartitionService].streams.replica((stream.stream_id, 0))
+            services[each][PartitionService].replicas.replica((stream.stream_id, 0))
             for each in (model.leader, successor)
         )
         with NatsClient(nats.url) as publisher:

@@ -35,7 +35,7 @@ ENDS_OF_CALLS = (StatusCode.DEADLINE_EXCEEDED, StatusCode.ABORTED, StatusCode.DA
 def replica_of(cluster: Cluster, server: str) -> PartitionReplica | None:
     """Return a server's replica of `STREAM`. A server that was killed keeps its last state."""
     with cluster.inside(server) as services, suppress(LookupError, AttributeError):  # it is starting
-        return services[PartitionService].streams.partition(STREAM, 0)
+        return services[PartitionService].replicas.partition(STREAM, 0)
     return None
 
 

@@ -79,7 +79,7 @@ class ClusterAdmin:
         self._internal_factors = cluster_service.cluster.internal_factors
         self._transfer = partitions.transfer
         self._readiness = partitions.readiness
-        self._streams = partitions.streams
+        self._replicas = partitions.replicas
 
     async def drain(self, broker: str, *, end: bool) -> None:
         """Move all leaderships away from a broker or, with `end`, allow it to lead again.
@@ -316,7 +316,7 @@ class ClusterAdmin:
                 )
             if partitions == first:
                 return None
-            if lack := self._streams.lack_of_room(partitions - first):
+            if lack := self._replicas.lack_of_room(partitions - first):
                 raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
             factor = max(len(partition.target) for partition in stream.partitions)
             placed = self._controller.catalog.place_partitions(state, partitions - first, factor, stream)

@@ -28,7 +28,7 @@ from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
 from liftbridge.broker.internal_streams.cursors import NO_POSITION
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import ReplicaState
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.state import ClusterState
@@ -69,10 +69,10 @@ class BacklogLookup:
     """Cluster-wide queries for the backlogs of groups and cursors."""
 
     def __init__(
-        self, state: ClusterState, streams: ReplicaManager, losses: GroupLossCounter, requests: RequestRouter
+        self, state: ClusterState, replicas: ReplicaManager, losses: GroupLossCounter, requests: RequestRouter
     ) -> None:
         self._state = state
-        self._streams = streams
+        self._replicas = replicas
         self._losses = losses
         self._requests = requests
         requests.serve(COUNT, self._answer_count)
@@ -143,7 +143,7 @@ class BacklogLookup:
 
     async def _forget_own(self, request: positions_pb2.ForgetLosses) -> None:
         for position in request.positions:
-            if (partition := self._streams.partition(position.stream, position.partition)) is not None:
+            if (partition := self._replicas.partition(position.stream, position.partition)) is not None:
                 self._losses.forget(position.group, partition)
 
     async def _answer_count(self, query: positions_pb2.BacklogQuery) -> positions_pb2.Backlogs:
@@ -151,7 +151,7 @@ class BacklogLookup:
         reads: list[Callable[[], None]] = []
         async for position in in_slices(query.positions):
             backlog = answer.backlogs.add(messages=-1)
-            partition = self._streams.partition(position.stream, position.partition)
+            partition = self._replicas.partition(position.stream, position.partition)
             if partition is None or (bounds := partition.replica_log.bounds) is None:
                 continue
             if position.group:

@@ -110,7 +110,7 @@ class ApiServicer(PublishServicer):
         self.consume_calls = ConsumeHandler(services, tasks, groups, cursors, self)
         self._config = config = services.config
         self._controller = services[ClusterService].controller
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._readiness = services[PartitionService].readiness
         self._pausing = services[PartitionService].pausing
         self._erasures = services[PartitionService].erasure_guard
@@ -132,7 +132,7 @@ class ApiServicer(PublishServicer):
     async def CreateStream(
         self, input_message: api_pb2.CreateStreamRequest, request: RpcRequest
     ) -> api_pb2.CreateStreamResponse:
-        if lack := self._streams.lack_of_room(input_message.partitions):
+        if lack := self._replicas.lack_of_room(input_message.partitions):
             await self._controller.refresh()
             self._controller.state.check_name_is_free(input_message.name)  # an existing stream needs no room
             raise rpc_error(Reason.RESOURCE_EXHAUSTED, lack)
@@ -155,7 +155,7 @@ class ApiServicer(PublishServicer):
                 shown(stream.name),
                 shown(with_comma[0]),
             )
-        warnings = warn_about_overlap(self._streams, stream) + warn_about_retention(self._config, stream)
+        warnings = warn_about_overlap(self._replicas, stream) + warn_about_retention(self._config, stream)
         warnings += warn_about_replicas(self._controller.state, stream)
         if not cap:
             warnings += self._controller.catalog.durability_warnings(stream, settings)
@@ -214,7 +214,7 @@ class ApiServicer(PublishServicer):
 
     def _serves_stream(self, name: str) -> bool:
         """Return whether this server has a replica of a stream that clients may use without a majority."""
-        return any(not partition.cut_off for partition in self._streams.of_stream(name))
+        return any(not partition.cut_off for partition in self._replicas.of_stream(name))
 
     def _refuse_if_cut_off(self) -> None:
         if self._fitness.cut_off is not None:
@@ -293,7 +293,7 @@ class ApiServicer(PublishServicer):
         partition = self._find(input_message.stream, input_message.partition)
         keeps_paused = input_message.keepPaused and replicates_paused(self._controller.state.brokers.values())
         reads_paused = keeps_paused and partition.metadata.paused
-        async with self._streams.reading_paused(partition) if reads_paused else nullcontext():
+        async with self._replicas.reading_paused(partition) if reads_paused else nullcontext():
             if input_message.resume and not reads_paused:
                 await self._resume_to_read(input_message.stream, input_message.partition)
             partition = self._find(input_message.stream, input_message.partition)
@@ -321,7 +321,7 @@ class ApiServicer(PublishServicer):
 
     def follower(self, stream: str, partition_id: int) -> PartitionReplica | None:
         """Return this server's replica of a partition, unless it is the leader."""
-        partition = self._streams.partition(stream, partition_id)
+        partition = self._replicas.partition(stream, partition_id)
         return None if partition is None or partition.is_named_leader else partition
 
     async def _wait_until_current(
@@ -337,7 +337,7 @@ class ApiServicer(PublishServicer):
         ):
             # The client may have published without waiting for acks. Let those messages arrive before
             # checking the offset.
-            await self._streams.wait_received()
+            await self._replicas.wait_received()
         await confirm_leader(partition, established=input_message.reverse)
 
     def _check_reader(
@@ -433,7 +433,7 @@ class ApiServicer(PublishServicer):
         return None
 
     def _find(self, stream: str, partition_id: int) -> PartitionReplica:
-        partition = self._streams.partition(stream, partition_id)
+        partition = self._replicas.partition(stream, partition_id)
         if partition is not None:
             return partition
         metadata = self._controller.state.streams.get(stream)
@@ -457,7 +457,7 @@ class ApiServicer(PublishServicer):
             number = partition_of_key(
                 message.key, len(self._controller.state.stream(message.stream).partitions)
             )
-            partition = self._streams.partition(message.stream, number)
+            partition = self._replicas.partition(message.stream, number)
             if (
                 partition is None
                 or self._quotas.limits_reads

@@ -64,14 +64,14 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self._restoring = restoring
         self._mirrors = services[MirrorService]
         self._stream_admin = streams
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._inventories = InventoryCollector(
-            self._controller, self._streams, services[ClusterService].cluster.requests
+            self._controller, self._replicas, services[ClusterService].cluster.requests
         )
 
     def _overlap_warnings(self, name: str) -> list[str]:
         stream = self._controller.state.streams.get(name)
-        return [] if stream is None else warn_about_overlap(self._streams, stream)
+        return [] if stream is None else warn_about_overlap(self._replicas, stream)
 
     async def Status(
         self, input_message: cluster_pb2.StatusRequest, request: RpcRequest

@@ -42,7 +42,7 @@ class ErasureRequestHandler:
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._controller = services[ClusterService].controller
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._eraser = services[PartitionService].eraser
         requests = services[ClusterService].cluster.requests
         requests.serve(FIND_KEY, self._answer_key)
@@ -50,7 +50,7 @@ class ErasureRequestHandler:
         requests.serve(ERASURE_STATE, self._answer_state)
 
     def _replica(self, question: internal_pb2.ErasureQuestion) -> PartitionReplica | None:
-        return self._streams.replica((decode_stream_id(question.stream_id), question.partition))
+        return self._replicas.replica((decode_stream_id(question.stream_id), question.partition))
 
     async def _answer_plan(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasurePlan:
         """Report the high watermark, the empty offsets and the ids, if this server leads the partition."""
@@ -135,7 +135,7 @@ class ErasureRequestHandler:
         stream = self._controller.state.stream_by_id(decode_stream_id(question.stream_id))
         if stream is None or self._controller.broker in stream.partitions[question.partition].replicas:
             return False, ""
-        copy = self._streams.remover.copy_of((stream.stream_id, question.partition))
+        copy = self._replicas.remover.copy_of((stream.stream_id, question.partition))
         if copy is None or copy.has_erased(stream.partitions[question.partition].erasures):
             return True, ""
         return False, copy.defect and f"it keeps a former replica in {copy.directory}, and {copy.defect}"

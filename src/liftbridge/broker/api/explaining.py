@@ -45,7 +45,7 @@ class ExplainHandler:
 
     def __init__(self, services: ServiceRegistry, health: ClusterHealthCollector) -> None:
         self._controller = services[ClusterService].controller
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._pausing = services[PartitionService].pausing
         self._health = health
         services[ClusterService].cluster.requests.serve(EXPLAIN, self._answer)
@@ -88,7 +88,7 @@ class ExplainHandler:
 
     async def _answer(self, question: internal_pb2.ExplainQuestion) -> _Response:
         """Report what the local replica holds at an offset."""
-        partition = self._streams.replica((decode_stream_id(question.stream_id), question.partition))
+        partition = self._replicas.replica((decode_stream_id(question.stream_id), question.partition))
         if partition is None:
             return _unknown("it has not opened the partition yet")
         return await _describe_local(partition, question.offset)

@@ -18,7 +18,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.reading.availability import confirm_leader
 from liftbridge.broker.partitions.reading.inventory import inventory_of_leader
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.log import LogError
@@ -37,11 +37,11 @@ class InventoryCollector:
     """The handler of `FetchInventory`, and of the request to each leader."""
 
     def __init__(
-        self, controller: MetadataController, streams: ReplicaManager, requests: RequestRouter
+        self, controller: MetadataController, replicas: ReplicaManager, requests: RequestRouter
     ) -> None:
         self._controller = controller
         self._state = controller.state
-        self._streams = streams
+        self._replicas = replicas
         self._requests = requests
         requests.serve(INVENTORY, self._of_own)
 
@@ -91,7 +91,7 @@ class InventoryCollector:
 
         If that is slow, each is confirmed by itself later, so that one of them cannot hold up the others.
         """
-        partitions = (self._streams.partition(request.stream, number) for number in request.partitions)
+        partitions = (self._replicas.partition(request.stream, number) for number in request.partitions)
         if logs := [each.replica_log for each in partitions if each is not None and each.serves_as_leader]:
             with trio.move_on_after(_CONFIRM_TOGETHER_TIMEOUT):
                 return set(await logs[0].services.confirmer.confirm(logs))
@@ -100,10 +100,12 @@ class InventoryCollector:
     async def _add(
         self, response: FetchInventoryResponse, name: str, number: int, confirmed: Container[ReplicaLog]
     ) -> None:
-        if (partition := self._streams.partition(name, number)) is None:
+        if (partition := self._replicas.partition(name, number)) is None:
             return
         opens_log = partition.metadata.paused and replicates_paused(self._state.brokers.values())
-        async with self._streams.reading_paused(partition) if opens_log else nullcontext(partition) as leader:
+        async with (
+            self._replicas.reading_paused(partition) if opens_log else nullcontext(partition) as leader
+        ):
             if leader is None:
                 return
             if leader.replica_log not in confirmed:

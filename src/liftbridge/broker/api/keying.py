@@ -49,7 +49,7 @@ class StreamKeying:
     def __init__(self, services: ServiceRegistry) -> None:
         self._controller = services[ClusterService].controller
         self._requests = services[ClusterService].cluster.requests
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._pausing = services[PartitionService].pausing
         self._requests.serve(CHECK_KEYS, self._answer)
 
@@ -160,7 +160,7 @@ class StreamKeying:
         until = trio.current_time() + SCAN_SECONDS
         answer = internal_pb2.KeyCheckAnswer()
         for check in question.partitions:
-            partition = await self._streams.ready_leader(stream_id, check.partition)
+            partition = await self._replicas.ready_leader(stream_id, check.partition)
             if partition is None or not partition.established:
                 continue  # the sender retries
             committed = partition.replica_log.high_watermark + 1

@@ -26,7 +26,7 @@ from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.connections.own_addresses import Address, AdvertisedAddresses
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.features import NUMBERS_LEVEL
@@ -68,14 +68,14 @@ class MetadataResponseBuilder:
         server_id: str,
         own: AdvertisedAddresses,
         state: ClusterState,
-        streams: ReplicaManager,
+        replicas: ReplicaManager,
         config: ServerConfig,
     ) -> None:
         self.encoded = 0
         self._server_id = server_id
         self._own = own
         self._state = state
-        self._streams = streams
+        self._replicas = replicas
         self._config = config
         self._known: dict[str, _StreamMetadataCache] = {}
         self._encoding = trio.Lock()
@@ -186,7 +186,7 @@ class MetadataResponseBuilder:
             replica: replica.replica_log.newest_offset
             for stream in streams
             if stream.settings.is_replicated
-            for replica in self._streams.of_stream(stream.name)
+            for replica in self._replicas.of_stream(stream.name)
             if self._expects_commit(replica, replica.replica_log.newest_offset)
         }
         with trio.move_on_after(WATERMARK_TIMEOUT):
@@ -194,7 +194,7 @@ class MetadataResponseBuilder:
                 while self._expects_commit(replica, newest):
                     await replica.waiters.wait()
             return
-        self._overdue = {key: offset for key, offset in self._overdue.items() if self._streams.replica(key)}
+        self._overdue = {key: offset for key, offset in self._overdue.items() if self._replicas.replica(key)}
         self._overdue.update((key_of(replica), newest) for replica, newest in tails.items())
 
     def _expects_commit(self, replica: PartitionReplica, offset: int) -> bool:
@@ -221,7 +221,7 @@ class MetadataResponseBuilder:
                 if known is None or not known.describes(stream):
                     known = self._known[name] = _StreamMetadataCache(stream, self._config)
                 for metadata in stream.partitions:
-                    self.encoded += known.update(metadata, self._streams.partition(name, metadata.id))
+                    self.encoded += known.update(metadata, self._replicas.partition(name, metadata.id))
                     checked += 1
                     if checked % PARTITIONS_PER_SLICE == 0:
                         await trio.lowlevel.checkpoint()

@@ -14,7 +14,7 @@ import trio
 from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.pausing import PartitionPauseManager
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.operation_format import decode_stream_id
@@ -48,13 +48,13 @@ class PartitionOffsetLookup:
     def __init__(
         self,
         controller: MetadataController,
-        streams: ReplicaManager,
+        replicas: ReplicaManager,
         pausing: PartitionPauseManager,
         describe: Describe,
         requests: RequestRouter,
     ) -> None:
         self._state = controller.state
-        self._streams = streams
+        self._replicas = replicas
         self._pausing = pausing
         self._describe = describe
         self._requests = requests
@@ -97,7 +97,7 @@ class PartitionOffsetLookup:
 
     def local_high_watermark(self, where: StreamPartition) -> int | None:
         """Return the high watermark of this server's replica, even if it is paused."""
-        partition = self._streams.partition(*where)
+        partition = self._replicas.partition(*where)
         return None if partition is None else partition.replica_log.high_watermark
 
     async def find_time(self, where: StreamPartition, time: int) -> int:
@@ -119,7 +119,7 @@ class PartitionOffsetLookup:
         return answer.offset
 
     async def _find_own(self, query: internal_pb2.OffsetQuery) -> internal_pb2.OffsetAnswer:
-        partition = self._streams.replica((decode_stream_id(query.stream_id), query.partition))
+        partition = self._replicas.replica((decode_stream_id(query.stream_id), query.partition))
         if partition is None:
             return internal_pb2.OffsetAnswer(refusal="the leader of the partition has changed; try again")
         try:

@@ -89,7 +89,7 @@ class RestoreHandler:
     def __init__(self, services: ServiceRegistry, stores: ConsumerStateStoreSet, describe: Describe) -> None:
         self._config = services.config
         self._controller = services[ClusterService].controller
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._readiness = services[PartitionService].readiness
         self._pausing = services[PartitionService].pausing
         self._stores = stores
@@ -163,7 +163,7 @@ class RestoreHandler:
             )
         response = cluster_pb2.PlanRestoreResponse(
             definition=definition.SerializeToString(),
-            replication_factor=self._replicas(definition),
+            replication_factor=self._replication_factor(definition),
             max_request_bytes=self._config.limits.request_max_bytes,
             takes_ordered_queues=self._controller.state.in_effect(ORDER_LEVEL),
         )
@@ -178,7 +178,7 @@ class RestoreHandler:
         return response
 
     def _check(self, definition: api_pb2.CreateStreamRequest) -> None:
-        if lack := self._streams.lack_of_room(definition.partitions):
+        if lack := self._replicas.lack_of_room(definition.partitions):
             raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
         self._controller.catalog.check_creation(
             name=definition.name,
@@ -189,7 +189,7 @@ class RestoreHandler:
             is_copy=True,
         )
 
-    def _replicas(self, definition: api_pb2.CreateStreamRequest) -> int:
+    def _replication_factor(self, definition: api_pb2.CreateStreamRequest) -> int:
         return min(definition.replicationFactor, max(1, len(self._controller.catalog.serving_brokers)))
 
     async def begin(self, definition: bytes, restore_id: bytes = b"") -> cluster_pb2.BeginRestoreResponse:
@@ -203,7 +203,7 @@ class RestoreHandler:
         except DecodeError as error:
             raise invalid(f"the definition of the stream is not a CreateStreamRequest: {error}") from error
         stream = await self._create_empty(request, restore_id)
-        warnings = warn_about_overlap(self._streams, stream)
+        warnings = warn_about_overlap(self._replicas, stream)
         warnings += self._controller.catalog.durability_warnings(stream, settings_of_request(request))
         return cluster_pb2.BeginRestoreResponse(
             replication_factor=stream.replication_factor, warnings=warnings
@@ -213,7 +213,7 @@ class RestoreHandler:
         self._check(request)
         ids = stream_ids(restore_id)
         await self._controller.refresh()
-        replicas = self._replicas(request)
+        replicas = self._replication_factor(request)
         existing = self._controller.state.streams.get(request.name)
         if existing is not None and restore_id and is_unfinished(existing):
             if existing.stream_id in ids:
@@ -348,7 +348,7 @@ class RestoreHandler:
             raise no_such_partition(stream, number)
         if stream.partitions[number].paused:
             await self._pausing.resumed(name, number)
-        partition = self._streams.partition(name, number)
+        partition = self._replicas.partition(name, number)
         if partition is None or partition.state is not ReplicaState.LEADING:
             leader = self._controller.state.partition(name, number).leader
             raise led_elsewhere_error(leader, f"partition {number} of stream {name!r}")

@@ -81,7 +81,7 @@ class ClusterHealthCollector:
         self._cluster = services[ClusterService].cluster
         self._requests = self._cluster.requests
         self._confirmer = services[PartitionService].confirmer
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._eraser = services[PartitionService].eraser
         self._scrubber = services[PartitionService].scrubber
         self._requests.serve(HEALTH, self._own_health)
@@ -96,8 +96,8 @@ class ClusterHealthCollector:
             notices=self._access.notices(),
             disk=self._services[StorageService].space.describe(),
         )
-        health.notices.extend(self._streams.zero_subject_warnings(self._state.streams.values()))
-        health.notices.extend(self._streams.standbys.notices())
+        health.notices.extend(self._replicas.zero_subject_warnings(self._state.streams.values()))
+        health.notices.extend(self._replicas.standbys.notices())
         health.quotas.extend(self._services[QuotaService].reached())
         health.stuck_groups.extend(self._stuck_groups())
         progress = self._scrubber.progress
@@ -105,10 +105,10 @@ class ClusterHealthCollector:
         health.checked_bytes = progress.checked
         for each in self._services.problems():
             health.problems.add(**asdict(each), broker=self._broker)
-        if kept := self._streams.remover.problem():
+        if kept := self._replicas.remover.problem():
             health.problems.add(**asdict(kept), broker=self._broker, stores=True, reads=True)
         found = []
-        async for partition in in_slices(self._streams):
+        async for partition in in_slices(self._replicas):
             problem = partition.worst_problem
             if problem is not None and problem.cause is PartitionProblemCause.TOO_FEW_IN_SYNC:
                 # A hole in the leader's log may be what keeps the followers out of sync.
@@ -151,7 +151,7 @@ class ClusterHealthCollector:
                 continue
             entry = cluster_pb2.StreamDescription(stream=name, stream_id=str(stream.stream_id))
             async for metadata in in_slices(stream.partitions):
-                partition = self._streams.partition(name, metadata.id)
+                partition = self._replicas.partition(name, metadata.id)
                 if partition is None:
                     continue
                 if metadata.leader != self._broker:
@@ -179,7 +179,7 @@ class ClusterHealthCollector:
 
     async def _unconfirmed(self, names: Iterable[str]) -> set[PartitionReplica]:
         """Return the partitions of some streams that this server leads, but that may have a successor."""
-        led = [each for name in names for each in self._streams.of_stream(name) if each.serves_as_leader]
+        led = [each for name in names for each in self._replicas.of_stream(name) if each.serves_as_leader]
         confirmed = set(await self._confirmer.confirm([each.replica_log for each in led if not each.cut_off]))
         return {each for each in led if each.replica_log not in confirmed}
 

@@ -108,7 +108,7 @@ class ApiService(BaseServerService):
         stream = self._cluster_service.controller.state.streams.get(request.stream)
         if stream is None:  # this server does not know it yet, and so has accepted no message for it
             return cluster_pb2.StreamPublishers()
-        return await self._publishers.describe(stream, self._partitions.streams.of_stream(stream.name))
+        return await self._publishers.describe(stream, self._partitions.replicas.of_stream(stream.name))
 
     async def start(self) -> None:
         """Join the cluster, and start serving clients as soon as this server can lead partitions.
@@ -124,12 +124,12 @@ class ApiService(BaseServerService):
         except NatsPermissionError as error:
             raise ServerStartError(f"acks cannot reach this server: {error}") from error
         await cluster_service.cluster.wait_active()
-        await partitions.streams.remover.clean_up()
+        await partitions.replicas.remover.clean_up()
         for stream in list(cluster_service.controller.state.streams.values()):
-            await partitions.streams.wait_ready(stream)
+            await partitions.replicas.wait_ready(stream)
         await self._services[StorageService].remember_boot()
         await create_internal_streams(
-            config, cluster_service.controller, partitions.streams, partitions.readiness
+            config, cluster_service.controller, partitions.replicas, partitions.readiness
         )
         await self.tasks.start(self._groups.run)
         self._add_services()
@@ -153,20 +153,20 @@ class ApiService(BaseServerService):
         controller = self._cluster_service.controller
         broker = controller.broker
         state = controller.state
-        streams = partitions.streams
+        replicas = partitions.replicas
         data = self._services.data
         requests = self._cluster_service.cluster.requests
-        internal = InternalPartitionAccessor(state, streams, partitions.pausing.ready)
+        internal = InternalPartitionAccessor(state, replicas, partitions.pausing.ready)
         publisher = OwnMessagePublisher(self._services)
         cursors = CursorStore(controller, internal, publisher, config.cursors.index_max_bytes, data.path)
         self.tasks.start_soon(retrying, "cursors", cursors.warm)
         listing = ClusterCursorLister(state, cursors, requests)
         offsets = PartitionOffsetLookup(
-            controller, streams, partitions.pausing, self._health.describe, requests
+            controller, replicas, partitions.pausing, self._health.describe, requests
         )
         missing_cursors = CursorInitializer(state, cursors, requests)
         group_starts = GroupStartPositionWriter(state, cursors, missing_cursors, listing, offsets)
-        backlogs = BacklogLookup(state, streams, self._losses, requests)
+        backlogs = BacklogLookup(state, replicas, self._losses, requests)
         has_metrics = config.http.listen is not None
         self._group_lags = GroupLagMonitor(broker, state, listing, offsets, backlogs, all_groups=has_metrics)
         self.tasks.start_soon(retrying, "group_lag", self._group_lags.run)
@@ -175,7 +175,7 @@ class ApiService(BaseServerService):
             controller.subscribe(activity.on_operation, activity.on_snapshot)
             self.tasks.start_soon(retrying, "activity", activity.run)
         authorizer = self._services[AccessControlService].authorizer
-        responses = MetadataResponseBuilder(broker, self._connections.addresses, state, streams, config)
+        responses = MetadataResponseBuilder(broker, self._connections.addresses, state, replicas, config)
         forwarder = self._forwarder = RpcForwarder(
             self._services, self.tasks, self._callers, responses.servers_at
         )
@@ -213,7 +213,7 @@ class ApiService(BaseServerService):
             forwarder=forwarder,
         )
         if authorizer is not None:
-            authorizer.changed = streams.routes.table.touch
+            authorizer.changed = replicas.routes.table.touch
         self._connections.rpc.add([ReflectionServicer(), AlphaReflectionServicer()], starting=True)
         guard = self._clients.guard = None if authorizer is None else self._callers.guard(authorizer.admit)
         self._connections.rpc.add([self._clients, operators, workers], guard=guard)
@@ -248,7 +248,7 @@ class ApiService(BaseServerService):
         ]
 
     def _queue_problems(self) -> dict[str, list[ServerProblem]]:
-        return by_cause(self._partitions.streams, () if self._queues is None else self._queues.loaded())
+        return by_cause(self._partitions.replicas, () if self._queues is None else self._queues.loaded())
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         add_problem_metrics(metrics, self._queue_problems())

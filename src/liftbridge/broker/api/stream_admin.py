@@ -31,8 +31,8 @@ from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partitions.readiness import READY, about_partitions
 from liftbridge.broker.partitions.reading.key_reads import start_of_append
 from liftbridge.broker.partitions.replica.partition import ReplicaState
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.queues.dead_letters import extend_retention, follow_durability
 from liftbridge.broker.requests import TEXT, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
@@ -70,9 +70,9 @@ APPLY_TIMEOUT = 2.0
 logger = logging.getLogger("liftbridge")
 
 
-def warn_about_overlap(streams: ReplicaManager, stream: StreamRecord) -> list[str]:
+def warn_about_overlap(replicas: ReplicaManager, stream: StreamRecord) -> list[str]:
     """Log and return warnings if a stream shares subjects with another one, and their settings conflict."""
-    warnings = streams.answering.overlap_warnings(stream)
+    warnings = replicas.answering.overlap_warnings(stream)
     for warning in warnings:
         logger.warning("%s", warning)
     return warnings
@@ -147,7 +147,7 @@ class StreamAdmin:
         self._config = services.config
         self._controller = services[ClusterService].controller
         self._requests = services[ClusterService].cluster.requests
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._pausing = services[PartitionService].pausing
         self._readiness = services[PartitionService].readiness
         self._cleaner = services[PartitionService].cleaner
@@ -207,7 +207,7 @@ class StreamAdmin:
         in_effect = settings_in_effect(stream, partition_settings(self._config, stream))
         may_overlap = added or settings.nats_acks or settings.nats_zero_suffix or "nats_acks" in reset
         if may_overlap or settings.nats_copies is False:
-            warnings += warn_about_overlap(self._streams, stream)
+            warnings += warn_about_overlap(self._replicas, stream)
         if settings.keyed:
             warnings += warn_about_replicas(self._controller.state, stream)
         if any(
@@ -244,7 +244,7 @@ class StreamAdmin:
             if (
                 stream := self._controller.state.stream_by_id(decode_stream_id(question.stream_id))
             ) is not None:
-                for replica in self._streams.of_stream(stream.name):
+                for replica in self._replicas.of_stream(stream.name):
                     self._cleaner.clean_soon(replica)
                 return str((await self._cleaner.wait_lack_of_space(stream.stream_id)).strerror)
         return ""
@@ -373,7 +373,7 @@ class StreamAdmin:
         stream_id = decode_stream_id(question.stream_id)
         answer = internal_pb2.PurgeAnswer()
         for partition_id, limit in zip(question.partitions, question.limits, strict=True):
-            partition = await self._streams.ready_leader(stream_id, partition_id)
+            partition = await self._replicas.ready_leader(stream_id, partition_id)
             if partition is None or partition.state is not ReplicaState.LEADING or not partition.established:
                 continue  # the sender retries
             epoch = partition.metadata.leader_epoch

@@ -24,7 +24,7 @@ from liftbridge.broker.config import CursorsConfig, ServerConfig
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation
 from liftbridge.core.metadata.state import ClusterState
@@ -66,7 +66,7 @@ class NotPartitionLeaderError(Exception):
 async def create_internal_streams(
     config: ServerConfig,
     controller: MetadataController,
-    streams: ReplicaManager,
+    replicas: ReplicaManager,
     readiness: LeaderReadinessWaiter,
 ) -> None:
     """Create the enabled internal streams that do not exist yet, and wait for their leaders.
@@ -76,7 +76,7 @@ async def create_internal_streams(
     """
     cursors = config.cursors
     factors = replication_factors(config)
-    create = partial(_create, controller, streams, readiness)
+    create = partial(_create, controller, replicas, readiness)
     if config.activity.stream_enabled:
         await create(ACTIVITY_STREAM, "activity", 1, factors[ACTIVITY_STREAM], ACTIVITY_SETTINGS)
     existing = controller.state.streams.get(CURSORS_STREAM)
@@ -102,7 +102,7 @@ async def create_internal_streams(
 
 async def _create(
     controller: MetadataController,
-    streams: ReplicaManager,
+    replicas: ReplicaManager,
     readiness: LeaderReadinessWaiter,
     name: str,
     token: str,
@@ -112,7 +112,7 @@ async def _create(
 ) -> None:
     if name in controller.state.streams:
         return
-    if lack := streams.lack_of_room(partitions):
+    if lack := replicas.lack_of_room(partitions):
         raise InternalStreamError(f"stream {name} cannot have {partitions} partitions: {lack}")
 
     def creation(state: ClusterState) -> CreateStreamOperation:
@@ -143,14 +143,14 @@ Ready = Callable[[str, int], Awaitable[None]]
 class InternalPartitionAccessor:
     """Access to the partitions of the internal streams. `ready` resumes a paused partition."""
 
-    def __init__(self, state: ClusterState, streams: ReplicaManager, ready: Ready) -> None:
+    def __init__(self, state: ClusterState, replicas: ReplicaManager, ready: Ready) -> None:
         self._state = state
-        self._streams = streams
+        self._replicas = replicas
         self._ready = ready
 
     def find(self, name: str, partition_id: int) -> PartitionReplica | None:
         """Return the replica of a partition on this server, or None."""
-        return self._streams.partition(name, partition_id)
+        return self._replicas.partition(name, partition_id)
 
     async def led_partition(self, name: str, partition_id: int) -> PartitionReplica:
         """Wait until a locally led partition receives messages from NATS, resuming it if it is paused.

@@ -23,7 +23,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.mirrors.errors import MirrorError, source_error
 from liftbridge.broker.mirrors.sources import OPTIONS, MirrorSourceRegistry, MirrorSourceStreamClient
 from liftbridge.broker.partition_health import PartitionProblemCause
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.stream_state.description import (
     carried_settings,
     definition_of,
@@ -86,13 +86,13 @@ class MirrorCreator:
         self,
         config: ServerConfig,
         controller: MetadataController,
-        streams: ReplicaManager,
+        replicas: ReplicaManager,
         sources: MirrorSourceRegistry,
     ) -> None:
         self._config = config
         self._controller = controller
         self._sources = sources
-        self._streams = streams
+        self._replicas = replicas
 
     async def create(
         self, request: cluster_pb2.CreateMirrorRequest, overrides: StreamSettings
@@ -310,7 +310,7 @@ class MirrorCreator:
             _logger.info("mirror %s has %d partitions, like its source", mirror.name, count)
 
     def _check_room(self, partitions: int) -> None:
-        if lack := self._streams.lack_of_room(partitions):
+        if lack := self._replicas.lack_of_room(partitions):
             raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
 
 

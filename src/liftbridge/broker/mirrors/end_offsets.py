@@ -35,7 +35,7 @@ class MirrorEndOffsetFetcher:
     def __init__(self, services: ServiceRegistry, is_copied: Callable[[PartitionKey], bool]) -> None:
         self._controller = services[ClusterService].controller
         self._requests = services[ClusterService].cluster.requests
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._is_copied = is_copied
         self._requests.serve(ENDS, self._answer)
 
@@ -56,7 +56,7 @@ class MirrorEndOffsetFetcher:
         stream = self._controller.state.stream_by_id(stream_id)
         stopped = stream is not None and stream.mirror is not None and stream.mirror.stopped
         for number in question.partitions:
-            partition = self._streams.replica((stream_id, number))
+            partition = self._replicas.replica((stream_id, number))
             if partition is None or partition.state is not ReplicaState.LEADING or not partition.established:
                 continue
             progress = None if partition.leader_role is None else partition.leader_role.mirror

@@ -54,7 +54,7 @@ class MirrorService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._controller = services[ClusterService].controller
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._max_listed = services.config.http.metrics_max_partitions
         self._sources = MirrorSourceRegistry(services.config.mirrors.sources_file)
         self._mirrors: set[uuid.UUID] = set()
@@ -63,7 +63,7 @@ class MirrorService(BaseServerService):
         self._changed = trio.Event()
         self._missed = 0
         self._state_copiers: dict[PartitionKey, MirrorStateCopier] = {}
-        self.creation = MirrorCreator(services.config, self._controller, self._streams, self._sources)
+        self.creation = MirrorCreator(services.config, self._controller, self._replicas, self._sources)
         ends = MirrorEndOffsetFetcher(services, self._copiers.__contains__)
         self.promotion = MirrorPromoter(services, self._sources, ends, self._state_copiers.get)
         self._services = StateCopierDependencies(
@@ -126,7 +126,7 @@ class MirrorService(BaseServerService):
 
     async def _lead(self, key: PartitionKey) -> None:
         with self._tasks[key]:
-            await retrying("mirror", partial(self._copy_when_possible, key), self._streams.replica(key))
+            await retrying("mirror", partial(self._copy_when_possible, key), self._replicas.replica(key))
         del self._tasks[key]
         self._changed.set()  # this server may have become the leader again meanwhile
 
@@ -157,7 +157,7 @@ class MirrorService(BaseServerService):
 
     def _leading(self, key: PartitionKey) -> PartitionReplica | None:
         """Return a partition if this server currently leads it as a mirror."""
-        partition = self._streams.replica(key)
+        partition = self._replicas.replica(key)
         if partition is None or partition.state is not ReplicaState.LEADING or partition.leader_role is None:
             return None
         return None if partition.leader_role.mirror is None else partition

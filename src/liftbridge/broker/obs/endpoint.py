@@ -157,7 +157,7 @@ class MonitoringEndpoint:
 
     def _problems(self) -> list[str]:
         problems = [str(problem) for problem in self._services.lesser_problems()]
-        partitions = self._services[PartitionService].streams if PartitionService in self._services else ()
+        partitions = self._services[PartitionService].replicas if PartitionService in self._services else ()
         sick = [(each, problem) for each in partitions if (problem := each.worst_problem) is not None]
         problems += [f"{partition}: {problem}" for partition, problem in sick[:MAX_NAMED]]
         if len(sick) > MAX_NAMED:

@@ -1,6 +1,6 @@
 """The replicas on this server: storing, publishing and delivering messages.
 
-`service.py` starts this package's tasks, `streams.py` starts and stops replicas as the metadata changes, and
+`service.py` starts this package's tasks, `replicas.py` starts and stops replicas as the metadata changes, and
 `lifecycle.py` is the task of each replica. They use these parts:
 
 - `replica`: the state, the log and the roles of one replica.

@@ -23,7 +23,7 @@ from liftbridge.broker.partition_health import leaderless_problem
 from liftbridge.broker.partitions.auto_pause import is_idle
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operations import (
     PauseStreamOperation,
@@ -52,12 +52,12 @@ class PartitionPauseManager:
     def __init__(
         self,
         controller: MetadataController,
-        streams: ReplicaManager,
+        replicas: ReplicaManager,
         readiness: LeaderReadinessWaiter,
         clock: Callable[[], int],
     ) -> None:
         self._controller = controller
-        self._streams = streams
+        self._replicas = replicas
         self._readiness = readiness
         self._clock = clock
 
@@ -77,7 +77,7 @@ class PartitionPauseManager:
         stream = await self._controller.change(operation)
         assert isinstance(stream, StreamRecord), "a pause always has an effect"
         with trio.move_on_after(RELEASE_TIMEOUT):
-            await self._streams.wait_paused(stream, chosen_partitions(stream, partition_ids))
+            await self._replicas.wait_paused(stream, chosen_partitions(stream, partition_ids))
 
     async def pause_idle(self, partitions: Sequence[PartitionReplica]) -> None:
         """Pause those partitions of one stream that are still idle. Returns and raises as `pause` does."""
@@ -94,7 +94,7 @@ class PartitionPauseManager:
         stream = await self._controller.change(operation)
         if isinstance(stream, StreamRecord):
             with trio.move_on_after(RELEASE_TIMEOUT):
-                await self._streams.wait_paused(stream, chosen)
+                await self._replicas.wait_paused(stream, chosen)
 
     async def set_readonly(self, name: str, partition_ids: Sequence[int], *, readonly: bool) -> None:
         """Make partitions of a stream readonly or writable, or all if none is named.
@@ -122,7 +122,7 @@ class PartitionPauseManager:
             await self._resume(name, partition_id)
         await self.resumed(name, partition_id)
         await self._wait_led(name, partition_id)
-        partition = self._streams.partition(name, partition_id)
+        partition = self._replicas.partition(name, partition_id)
         if partition is None:
             return
         if partition.cut_off and not partition.ready.is_set():
@@ -137,7 +137,7 @@ class PartitionPauseManager:
         """
         state = self._controller.state
         key = state.stream(name).stream_id, partition_id
-        until = self._streams.routes.leaderless_until(key)
+        until = self._replicas.routes.leaderless_until(key)
         if until is None:
             return
         if not await self._readiness.wait_led(name, partition_id, until):
@@ -147,7 +147,7 @@ class PartitionPauseManager:
             raise MetadataError(Reason.PUBLISH_AGAIN, text)
         # Stop blocking publishers now. Otherwise, calls with short deadlines could all time out before the
         # leader responds, and no publish would ever succeed.
-        self._streams.routes.found_leader(key)
+        self._replicas.routes.found_leader(key)
         with trio.move_on_after(LEADER_READY_TIMEOUT):
             await self._readiness.wait(state.stream(name), [partition_id])
 
@@ -165,16 +165,16 @@ class PartitionPauseManager:
                 await self._readiness.wait_led(name, partition_id, trio.current_time() + ELECTION_TIMEOUT)
                 resumed = True
             stream = self._controller.state.stream(name)
-            await self._streams.wait_created(stream.stream_id)
-            await self._streams.routes.wait_unblocked((stream.stream_id, partition_id))
+            await self._replicas.wait_created(stream.stream_id)
+            await self._replicas.routes.wait_unblocked((stream.stream_id, partition_id))
             if resumed and state.partition(name, partition_id).leader != self._controller.broker:
                 # Another broker leads the partition, and needs a moment to open it.
                 await self._readiness.wait(self._controller.state.stream(name), [partition_id])
-            partition = self._streams.partition(name, partition_id)
+            partition = self._replicas.partition(name, partition_id)
             if partition is None:
                 return
             if not partition.is_starting_as_leader:
-                self._streams.routes.on_replica_changed(partition)
+                self._replicas.routes.on_replica_changed(partition)
                 return
             await partition.wait_if_starting_as_leader()
 
@@ -186,7 +186,7 @@ class PartitionPauseManager:
             chosen = tuple(each.id for each in stream.partitions if each.paused)
             if not stream.resume_all:
                 chosen = (partition_id,)
-            if lack := self._streams.lack_of_room(len(chosen)):
+            if lack := self._replicas.lack_of_room(len(chosen)):
                 raise MetadataError(
                     Reason.RESOURCE_EXHAUSTED, f"stream {stream.name!r} is not resumed: {lack}"
                 )

@@ -19,7 +19,7 @@ from functools import partial
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.requests import TEXT, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
@@ -51,12 +51,12 @@ class LeaderReadinessWaiter:
     def __init__(
         self,
         controller: MetadataController,
-        streams: ReplicaManager,
+        replicas: ReplicaManager,
         requests: RequestRouter,
         propagation_timeout: float,
     ) -> None:
         self._controller = controller
-        self._streams = streams
+        self._replicas = replicas
         self._requests = requests
         self._propagation_timeout = propagation_timeout
         requests.serve(READY, self._answer)
@@ -88,9 +88,9 @@ class LeaderReadinessWaiter:
             # If a leader is down, publishers will get their own errors.
             responses = await requests.ask_leaders(stream.name, ids, READY, question, math.inf, retry=False)
             if partition_ids is None:
-                await self._streams.wait_ready(stream)
+                await self._replicas.wait_ready(stream)
             if responses.answers:
-                await self._streams.standbys.nats_paths.wait_subscriptions_routed()
+                await self._replicas.standbys.nats_paths.wait_subscriptions_routed()
         for leader in {stream.partitions[number].leader for number in responses.pending}:
             logger.info("%s does not confirm that it knows stream %s", leader, stream.name)
         return [line for answer in responses.answers for line in answer.splitlines()]
@@ -99,14 +99,14 @@ class LeaderReadinessWaiter:
         await self._controller.consensus.wait_applied(message.applied)
         stream_id = decode_stream_id(message.stream_id)
         for partition_id in message.partitions:
-            await self._streams.ready_leader(stream_id, partition_id)
+            await self._replicas.ready_leader(stream_id, partition_id)
         stream = self._controller.state.stream_by_id(stream_id)
         return "" if stream is None else "\n".join(self._warnings(stream))
 
     def _warnings(self, stream: StreamRecord) -> Iterator[str]:
         """Yield warnings about the subjects of a stream that NATS refuses to the leaders on this server."""
         refused = [
-            each for each in self._streams.of_stream(stream.name) if each.replica_log.problems.nats_refusal
+            each for each in self._replicas.of_stream(stream.name) if each.replica_log.problems.nats_refusal
         ]
         if refused:
             more = f" and {len(refused) - 1} more" if len(refused) > 1 else ""
@@ -114,4 +114,4 @@ class LeaderReadinessWaiter:
                 f"stream {stream.name!r} misses messages in partition {refused[0].metadata.id}{more}, "
                 f"because {refused[0].replica_log.problems.nats_refusal}"
             )
-        yield from self._streams.zero_subject_warnings([stream])
+        yield from self._replicas.zero_subject_warnings([stream])

@@ -45,7 +45,7 @@ from liftbridge.broker.partitions.reading.erasure_guard import ErasureGuard
 from liftbridge.broker.partitions.replica import following
 from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.replication.value_comparison import CurrentValueComparator
@@ -71,7 +71,7 @@ class PartitionService(BaseServerService):
     """The service that runs the partition replicas of this server and their background maintenance.
 
     Attributes:
-        streams: starts, stops and looks up the replicas.
+        replicas: starts, stops and looks up the replicas.
         publisher: publishes to partitions, here and on other servers.
         transfer: moves leaderships to other servers.
         local: the callbacks through which the controller queries the replicas.
@@ -119,9 +119,9 @@ class PartitionService(BaseServerService):
             services[ClusterService],
             connections,
             replication.held_messages,
-            lambda key: self.streams.replica(key),
+            lambda key: self.replicas.replica(key),
         )
-        self.streams: ReplicaManager = ReplicaManager(
+        self.replicas: ReplicaManager = ReplicaManager(
             config,
             services.data.path,
             controller,
@@ -137,38 +137,38 @@ class PartitionService(BaseServerService):
             standbys=self._standbys,
         )
         self.erasure_guard = ErasureGuard(
-            controller, cluster.requests, cluster.lease, cluster.timeouts, self.streams.replica
+            controller, cluster.requests, cluster.lease, cluster.timeouts, self.replicas.replica
         )
-        controller.subscribe(self.streams.on_operation, self.streams.on_restored)
+        controller.subscribe(self.replicas.on_operation, self.replicas.on_restored)
         controller.subscribe(replication.on_operation, replication.replicator.update_brokers)
-        self._recorder = CommitRecorder(storage.log_resources.manifest, self.streams)
+        self._recorder = CommitRecorder(storage.log_resources.manifest, self.replicas)
         self._deletions = DeletionCoordinator(
             controller,
             cluster.requests,
-            self.streams.replica,
+            self.replicas.replica,
             self.cleaner.compact_below,
             storage.clock.now,
             self._clocks,
         )
-        self._progress = CatchUpProgress(self.streams, cluster.refill)
+        self._progress = CatchUpProgress(self.replicas, cluster.refill)
         self._scrub_rate = DiskBandwidthThrottle(config.streams.scrub_rate)
         self.scrubber = LogScrubber(
-            self.streams,
-            replication.use(self.streams.replica, self._scrub_rate.take),
-            CurrentValueComparator(cluster.requests, self.streams.replica),
+            self.replicas,
+            replication.use(self.replicas.replica, self._scrub_rate.take),
+            CurrentValueComparator(cluster.requests, self.replicas.replica),
             self._scrub_rate,
             interval=config.streams.scrub_interval / 1e9,
         )
         self.readiness = LeaderReadinessWaiter(
             controller,
-            self.streams,
+            self.replicas,
             cluster.requests,
             cluster.timeouts.metadata_propagation,
         )
-        self.pausing = PartitionPauseManager(controller, self.streams, self.readiness, time.time_ns)
+        self.pausing = PartitionPauseManager(controller, self.replicas, self.readiness, time.time_ns)
         self.transfer = LeadershipTransfer(
             controller,
-            self.streams,
+            self.replicas,
             replication.replicator.led,
             replication.held_messages,
             self.publisher.published,
@@ -176,7 +176,7 @@ class PartitionService(BaseServerService):
             cluster.requests,
             SuccessorChooser(
                 controller,
-                self.streams,
+                self.replicas,
                 replication.repairer,
                 cluster.requests,
                 lambda: not cluster.is_running or cluster.sessions.state.is_yielding,
@@ -184,15 +184,15 @@ class PartitionService(BaseServerService):
         )
         self._failover = services[FailoverService]
         self.local = LocalPartitionCallbacks(
-            self.streams.positions,
+            self.replicas.positions,
             self.transfer.change_leaders,
             hand_over_all=replication.replicator.hand_over_all,
             resume_acks=replication.replicator.resume_acks,
             safe_successors=replication.replicator.departure.safe_successors,
             stalled_leaders=lambda: replication.stalled_leaders.stalled,
-            are_proven_complete=lambda: self.streams.proven,
+            are_proven_complete=lambda: self.replicas.proven,
             write_counters=lambda: (
-                self.streams.counts.messages_received,
+                self.replicas.counts.messages_received,
                 replication.replicator.other_appends,
             ),
         )
@@ -204,7 +204,7 @@ class PartitionService(BaseServerService):
         with self._sync_progress.counting():  # a flush waits while these sync the same log
             await self.tasks.start(self.cleaner.run)
             self.tasks.start_soon(retrying, "erasure", self.eraser.run)
-        await self.tasks.start(self.streams.run)
+        await self.tasks.start(self.replicas.run)
         self.tasks.start_soon(retrying, "standby", self._standbys.run)
         self.tasks.start_soon(retrying, "repair", self.transfer.pass_on_incomplete)
         self.tasks.start_soon(retrying, "replication", partial(step_aside, self._failover, self.transfer))
@@ -220,7 +220,7 @@ class PartitionService(BaseServerService):
         while True:
             await trio.sleep_until(next_check(PRODUCERS_INTERVAL))
             tables = [
-                partition.log.deduplication for partition in self.streams if partition.replica_log.is_open
+                partition.log.deduplication for partition in self.replicas if partition.replica_log.is_open
             ]
             limit_producers(tables, self._producers_max_bytes, time.monotonic_ns())
 
@@ -260,7 +260,7 @@ class PartitionService(BaseServerService):
                 continue
             has_marked = is_unfit or bool(unlinked)
             now = trio.current_time()
-            async for partition in in_slices(self.streams):
+            async for partition in in_slices(self.replicas):
                 with contained("cut_off", partition):
                     leader = partition.metadata.leader
                     reason = ""
@@ -290,7 +290,7 @@ class PartitionService(BaseServerService):
     async def stop(self) -> None:
         self.cleaner.stop()
         self._scrub_rate.stop()
-        await self.streams.stop()
+        await self.replicas.stop()
         await self._recorder.flush()
         with trio.move_on_after(LAST_ACKS_TIMEOUT):
             async with trio.open_nursery() as nursery:
@@ -308,7 +308,7 @@ class PartitionService(BaseServerService):
             yield problem
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
-        partitions = list(self.streams)
+        partitions = list(self.replicas)
         states = metrics.gauge("partitions", "Partitions of this server, by state.")
         counted = Counter(partition.state for partition in partitions)
         for state in ReplicaState:
@@ -327,7 +327,7 @@ class PartitionService(BaseServerService):
             problems.add(causes[cause], cause=cause.value)
         text = "Time from the receipt of messages until their last ack, seconds."
         acks = metrics.add("histogram", "ack_seconds", text)
-        latency = self.streams.ack_latency
+        latency = self.replicas.ack_latency
         acks.add_histogram(LATENCY_BOUNDS, latency.counts, latency.seconds)
         router = self.publisher.router
         acks = metrics.counter("acks_received_total", "Acks for calls of this server, by kind.")
@@ -356,11 +356,11 @@ class PartitionService(BaseServerService):
         text = "NATS copies of direct messages that were resent after a lost connection."
         metrics.counter("copies_repeated_total", text, copies.repeated)
         text = "NATS copies of direct messages that came back to their leader and were dropped."
-        metrics.counter("copies_returned_total", text, self.streams.counts.copies_dropped)
+        metrics.counter("copies_returned_total", text, self.replicas.counts.copies_dropped)
 
     def _add_messages(self, metrics: MetricFamilies, partitions: Sequence[PartitionReplica]) -> None:
         """Add the totals, and the per-partition metrics unless there are too many partitions."""
-        counts = self.streams.counts
+        counts = self.replicas.counts
         text = "Messages stored without their NATS headers, as those cannot be recorded."
         metrics.counter("headers_dropped_total", text, counts.headers_dropped)
         text = "Messages that were sent again, and recognised by their id."

@@ -80,7 +80,7 @@ class ProducerLookup:
         answer = ProducerAnswer()
         roles = {}
         for number in question.partitions:
-            replica = self._partitions.streams.replica((stream_id, number))
+            replica = self._partitions.replicas.replica((stream_id, number))
             if replica is None or (role := replica.leader_role) is None or not replica.established:
                 return ProducerAnswer(problem="it has no established leader")
             roles[replica.replica_log] = role

@@ -68,7 +68,7 @@ class LaneSupervisor(LaneSupervision):
         self._timeouts = cluster.timeouts
         self._fitness = services[FitnessService]
         self._flusher = NatsFlusher(services)
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._publisher = services[PartitionService].publisher
         self._read_cycle = services.read_cycle
         self._default_compression = services.config.streams.compression
@@ -158,7 +158,7 @@ class LaneSupervisor(LaneSupervision):
 
         Otherwise the error is retryable, and the sender resends the part.
         """
-        replica = self._streams.replica((uuid.UUID(bytes=stream_id), partition))
+        replica = self._replicas.replica((uuid.UUID(bytes=stream_id), partition))
         if replica is None or replica.metadata.leader != self._own:
             return False, f"server {self._own} does not lead partition {partition}"
         if replica.offline_role is not None:
@@ -170,7 +170,7 @@ class LaneSupervisor(LaneSupervision):
 
         The sender refuses it if it knows the partition as readonly too, because this server may be stale.
         """
-        replica = self._streams.replica((uuid.UUID(bytes=stream_id), partition))
+        replica = self._replicas.replica((uuid.UUID(bytes=stream_id), partition))
         if replica is None or not self._state.in_effect(IMPAIRMENTS_LEVEL):
             return ""
         if replica.metadata.readonly:

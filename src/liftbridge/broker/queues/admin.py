@@ -147,7 +147,7 @@ class QueueAdmin:
 
         This is read-only: it neither resumes a paused partition nor loads the copied queue of a mirror.
         """
-        partition = self._leaders.streams.partition(name.stream, name.partition)
+        partition = self._leaders.replicas.partition(name.stream, name.partition)
         if partition is None or partition.state is not ReplicaState.PAUSED:
             queue = await self._queues.get((name.stream, name.partition, name.group), create=False)
             if queue is not None:

@@ -14,7 +14,7 @@ from liftbridge.broker.partitions.maintenance.long_delays import (
     delay_beyond_retention,
     problems_of_delays,
 )
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.queues.description import longest_delay
 from liftbridge.broker.queues.running import RunningQueue
 from liftbridge.broker.services import ServerProblem
@@ -36,11 +36,11 @@ _METRICS = {
 }
 
 
-def by_cause(streams: ReplicaManager, queues: Iterable[RunningQueue]) -> dict[str, list[ServerProblem]]:
+def by_cause(replicas: ReplicaManager, queues: Iterable[RunningQueue]) -> dict[str, list[ServerProblem]]:
     """Return the problems of this server's queues and delayed jobs by cause, without duplicates."""
     problems = [problem for queue in queues for problem in _problems_of(queue)]
-    if streams.counts.has_delays:
-        problems += problems_of_delays(streams)
+    if replicas.counts.has_delays:
+        problems += problems_of_delays(replicas)
     return {cause: [each for each in dict.fromkeys(problems) if each.cause == cause] for cause in _METRICS}
 
 

@@ -62,7 +62,7 @@ class WorkerIsolationCoordinator:
         name = request.name
         busy = set()
         for number in request.partitions:
-            partition = self._leaders.streams.partition(name.stream, number)
+            partition = self._leaders.replicas.partition(name.stream, number)
             problem = None if partition is None else partition.worst_problem
             if problem is None or problem.reads:  # an unreadable partition delivers no jobs
                 busy.update(await self._reserve((name.stream, number, name.group), request))

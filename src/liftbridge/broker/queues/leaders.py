@@ -79,7 +79,7 @@ class PartitionLeaderClient:
     def __init__(self, services: ServiceRegistry) -> None:
         self.controller = services[ClusterService].controller
         self.state = self.controller.state
-        self.streams = services[PartitionService].streams
+        self.replicas = services[PartitionService].replicas
         self.requests = services[ClusterService].cluster.requests
         self._pausing = services[PartitionService].pausing
 
@@ -122,11 +122,11 @@ class PartitionLeaderClient:
         """Return a partition that this server leads, and its leader role. A paused partition is resumed."""
         if name not in self.state.streams or number >= len(self.state.streams[name].partitions):
             await self.refresh()  # the partition may have just been created
-        partition = self.streams.partition(name, number)
+        partition = self.replicas.partition(name, number)
         if partition is None or partition.state is not ReplicaState.LEADING:
             self.state.partition(name, number)
             await self._pausing.resumed(name, number)
-            partition = self.streams.partition(name, number)
+            partition = self.replicas.partition(name, number)
         if partition is None:
             leader = self.state.partition(name, number).leader
             raise led_elsewhere_error(leader, f"partition {number} of stream {name!r}")

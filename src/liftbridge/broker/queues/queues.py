@@ -237,7 +237,7 @@ class QueueManager:
         later listing does the cleanup.
         """
         number = self.store.partition_of(stream)
-        partition = self.leaders.streams.partition(CURSORS_STREAM, number)
+        partition = self.leaders.replicas.partition(CURSORS_STREAM, number)
         if partition is not None and partition.state is ReplicaState.LEADING:
             with suppress(RpcFailedError, MetadataError):
                 await self.store.names(number, stream)
@@ -269,7 +269,7 @@ class QueueManager:
             self._names[metadata.id] = await self.store.names(metadata.id, seconds=1.0)
         for name in self._names.get(metadata.id, ()):
             key = name.stream, name.partition, name.group
-            partition = self.leaders.streams.partition(name.stream, name.partition)
+            partition = self.leaders.replicas.partition(name.stream, name.partition)
             leads = partition is not None and partition.state is ReplicaState.LEADING
             if leads and not remaining_backoff("queue", _subject(key)):
                 with _refreshing(_subject(key)):

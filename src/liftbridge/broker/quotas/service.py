@@ -46,7 +46,7 @@ class QuotaService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._authorizer = services[AccessControlService].authorizer
-        self._streams = services[PartitionService].streams
+        self._replicas = services[PartitionService].replicas
         self._paths = services[PartitionService].publisher.paths
         self._publishing = publishing = PublishQuotas(services.config, self._client_of)
         self._read = TokenBucketQuota("quotas.client.read.bytes", services.config.quotas.client_read_bytes)
@@ -103,7 +103,7 @@ class QuotaService(BaseServerService):
         before = self._from_nats
         self._from_nats = {}
         sizes: Counter[str] = Counter()
-        async for partition in in_slices(self._streams):
+        async for partition in in_slices(self._replicas):
             if size := partition.counts.bytes_from_nats:
                 key = key_of(partition)
                 self._from_nats[key] = size
@@ -146,7 +146,7 @@ class QuotaService(BaseServerService):
         text = "Unary calls that were refused, because they could not wait for a quota."
         metrics.counter("quota_refusals_total", text, self._publishing.refused)
         text = "Bytes that programs have published directly to NATS, which no quota can slow down."
-        metrics.counter("quota_from_nats_bytes_total", text, self._streams.counts.bytes_from_nats)
+        metrics.counter("quota_from_nats_bytes_total", text, self._replicas.counts.bytes_from_nats)
         text = "Bytes published directly to NATS in excess of the stream's quota."
         metrics.counter("quota_from_nats_excess_bytes_total", text, self._excess)
 

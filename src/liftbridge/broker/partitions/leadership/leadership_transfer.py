@@ -46,7 +46,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.followers import PartitionFollowerTracker
 from liftbridge.broker.replication.handover import POLL_INTERVAL, Handover
@@ -104,7 +104,7 @@ class LeadershipTransfer:
     def __init__(
         self,
         controller: MetadataController,
-        streams: ReplicaManager,
+        replicas: ReplicaManager,
         led: Mapping[PartitionKey, PartitionFollowerTracker],
         held_messages: HeldMessageBuffer,
         published: Callable[[], Awaitable[None]],
@@ -114,7 +114,7 @@ class LeadershipTransfer:
     ) -> None:
         self._chooser = chooser
         self._controller = controller
-        self._streams = streams
+        self._replicas = replicas
         self._led = led
         self._held_messages = held_messages
         self._published = published
@@ -219,7 +219,7 @@ class LeadershipTransfer:
                 logger.info("leaderships were not transferred: this server is still taking them over")
                 return
             changes = await self._chooser.revise(changes, is_stopping=force)
-            await self._streams.standbys.wait_listening(
+            await self._replicas.standbys.wait_listening(
                 [((change.stream_id, change.partition), change.leader) for change in changes]
             )
             changes = [change for change in changes if not self._is_outdated(change)]
@@ -235,7 +235,7 @@ class LeadershipTransfer:
         await self._controller.wait_until(
             lambda: (partition := self._partition(change)) is None or partition.epoch >= change.epoch
         )
-        await self._streams.wait_replica_ready(change.stream_id, change.partition)
+        await self._replicas.wait_replica_ready(change.stream_id, change.partition)
 
     def _partition(self, change: LeaderChange) -> PartitionRecord | None:
         """Return the current metadata of the partition. None if the stream was deleted."""
@@ -295,7 +295,7 @@ class LeadershipTransfer:
 
     def _hold(self, key: PartitionKey) -> tuple[LeaderRole, NatsIntake] | None:
         """Queue a partition's new messages for the next leader. Returns None if that is not possible."""
-        partition = self._streams.replica(key)
+        partition = self._replicas.replica(key)
         role = None if partition is None else partition.leader_role
         if (
             partition is None
@@ -317,7 +317,7 @@ class LeadershipTransfer:
             await self._block_clients(request)
             yield
         finally:
-            self._streams.routes.unblock_clients(keys)
+            self._replicas.routes.unblock_clients(keys)
             with trio.CancelScope(shield=True):
                 # A server that misses this unblocks its publishers after a timeout.
                 await self._requests.ask_all(others, RESUME, request, BLOCK_TIMEOUT)
@@ -330,13 +330,13 @@ class LeadershipTransfer:
 
     async def _answer_hold(self, message: internal_pb2.PartitionsMoving) -> None:
         if message.move not in self._finished:
-            self._streams.routes.block_clients(map(decode_key, message.partitions))
+            self._replicas.routes.block_clients(map(decode_key, message.partitions))
             with suppress(NatsUnavailableError):
                 await self._published()
 
     async def _answer_resume(self, message: internal_pb2.PartitionsMoving) -> None:
         self._finished.append(message.move)
-        self._streams.routes.unblock_clients([decode_key(encoded) for encoded in message.partitions])
+        self._replicas.routes.unblock_clients([decode_key(encoded) for encoded in message.partitions])
 
     # -- on the controller
 

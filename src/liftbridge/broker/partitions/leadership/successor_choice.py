@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.requests import Codec, PeerRequest, RequestRouter, answered
@@ -50,14 +50,14 @@ class SuccessorChooser:
     def __init__(
         self,
         controller: MetadataController,
-        streams: ReplicaManager,
+        replicas: ReplicaManager,
         repairer: DamagedLogRepairer,
         requests: RequestRouter,
         is_yielding: Callable[[], bool],
     ) -> None:
         self._state = controller.state
         self._own = controller.broker
-        self._streams = streams
+        self._replicas = replicas
         self._repairer = repairer
         self._requests = requests
         self._is_yielding = is_yielding
@@ -79,7 +79,7 @@ class SuccessorChooser:
         candidates = {
             change: self._candidates(change.leader, replica.metadata, is_stopping=is_stopping)
             for change in changes
-            if (replica := self._streams.replica((change.stream_id, change.partition))) is not None
+            if (replica := self._replicas.replica((change.stream_id, change.partition))) is not None
         }
         keys = [(change.stream_id, change.partition) for change in changes]
         asked = {broker for brokers in candidates.values() for broker in brokers}.intersection(
@@ -119,7 +119,7 @@ class SuccessorChooser:
         ]
 
     def _missing(self, key: PartitionKey) -> int:
-        replica = self._streams.replica(key)
+        replica = self._replicas.replica(key)
         if replica is None or replica.offline_role is not None or not replica.replica_log.is_open:
             return CANNOT_LEAD
         return self._repairer.missing_offsets(replica)
