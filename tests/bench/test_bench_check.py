@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 import released
+from bench_support import script
 from client_builds import BUILD_SECONDS
 from deploy_tools import program
-from test_bench_suite import script
 
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the CPU time of others")
 SAME, SLOWER, COSTLIER = (1.0, 1.0), (0.55, 1.0), (1.0, 1.15)  # ratios of the rate and of the CPU time

@@ -11,25 +11,12 @@ from pathlib import Path
 
 import no_sync
 import pytest
-from harness import Server, run_python, start_python
-from ports import free_port
-from servers import NO_FAILOVER
+from bench_support import bench
+from harness import Server, start_python
 
 from liftbridge.proto import api_pb2
 
 MESSAGES = 5000
-# The servers of a benchmark ignore the environment, so the setting has to be in their files.
-# Another test could take a port that the system has chosen, so those of JetStream are reserved.
-REPLICATE = f"""
-import sys
-from liftbridge.bench import jetstream_cluster, main, server
-
-ports = [int(port) for port in sys.argv.pop(1).split()]
-jetstream_cluster._free_ports = lambda count: ports[:count]
-command = server.command
-server.command = lambda directory, sync, joins, more: command(directory, sync, joins, {NO_FAILOVER})
-sys.exit(main.main())
-"""
 # Prints the process id of the server when that is ready, and then waits instead of starting the load.
 HELD = """
 import sys, trio
@@ -45,16 +32,6 @@ async def hold(process, seconds):
 server.LiftbridgeProcess.wait_ready_async = hold
 sys.exit(main.main())
 """
-
-
-def bench(*arguments: object, cwd: Path, status: int = 0) -> "tuple[str, str]":
-    """Run the command, and return its standard output and standard error."""
-    program = "-m", "liftbridge.bench.main"
-    if arguments[0] == "replicate":
-        program = "-c", REPLICATE, " ".join(str(free_port()) for _ in range(3))
-    done = run_python(*program, *arguments, folder=cwd, seconds=100)
-    assert done.status == status, done.err
-    return done.out, done.err
 
 
 def interrupted(interrupt, *arguments: object, directory: Path) -> "tuple[int, str]":

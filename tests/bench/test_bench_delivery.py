@@ -1,29 +1,17 @@
 """`liftbridge-bench e2e`, `mixed`, `recover`, and `subscribe` with several, against the real server."""
 
-import json
 import socket
 
 import pytest
 import trio
+from bench_support import bench, leaves, run_of
 from hpack import Encoder
 from hyperframe.frame import DataFrame, HeadersFrame
-from test_bench_commands import bench
 
 from liftbridge.bench import delivery, replay
 from liftbridge.bench.errors import BenchError
 
 KEYS = ("p50", "p90", "p99", "p99_9", "p99_99", "max")
-
-
-def run_of(tmp_path, *arguments: object) -> "tuple[dict, dict]":
-    """The only result of a run, and its figures."""
-    out, err = bench(*arguments, "--repeat", 1, "--json", cwd=tmp_path)
-    # Whether a run reaches its --rate depends on the machine.
-    assert [line for line in err.splitlines() if "messages/s of --rate" not in line] == []
-    (result,) = json.loads(out)["results"]
-    (run,) = result["runs"]
-    assert list(tmp_path.iterdir()) == []
-    return result, run
 
 
 @pytest.mark.parametrize(
@@ -107,11 +95,6 @@ async def test_lost_message_is_detected(monkeypatch):
     (error,) = leaves(failed.value)
     assert isinstance(error, BenchError)
     assert "failed after 1 messages: no data arrived from the server for 0.1 s" in str(error)
-
-
-def leaves(error: BaseException) -> "list[BaseException]":
-    inner = getattr(error, "exceptions", None)
-    return [error] if inner is None else [leaf for one in inner for leaf in leaves(one)]
 
 
 async def test_subscription_without_start_is_detected(autojump_clock):

@@ -9,9 +9,8 @@ import threading
 import time
 
 import pytest
+from bench_support import bench, leaves
 from rounds import soak
-from test_bench_commands import bench
-from test_bench_delivery import leaves
 
 from liftbridge.bench import jetstream_subscriber, publish, publishing
 from liftbridge.bench._load import JetStreamMessageCounter, ProtocolError, RefusedError

@@ -3,8 +3,8 @@
 import argparse
 import json
 
+from bench_support import bench
 from ports import free_port
-from test_bench_commands import bench
 
 from liftbridge.bench.jetstream_cluster import _free_ports, jetstream_cluster
 

@@ -8,10 +8,9 @@ import json
 import sys
 
 import pytest
+from bench_support import bench, leaves
 from harness import Server
 from rounds import soak
-from test_bench_commands import bench
-from test_bench_delivery import leaves
 
 from liftbridge.bench import publishing
 from liftbridge.bench.errors import BenchError

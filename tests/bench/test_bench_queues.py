@@ -6,8 +6,8 @@ import shutil
 import subprocess
 import sys
 
+from bench_support import BENCHMARKS
 from ports import free_port
-from test_bench_suite import BENCHMARKS
 
 
 def test_systems_are_compared(tmp_path, monkeypatch, capsys):

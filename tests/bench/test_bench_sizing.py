@@ -9,11 +9,10 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from bench_support import bench, run_of
 from harness import Nats, Server, run_command
 from secured import MODEL, Files
 from servers import NO_FAILOVER, Servers
-from test_bench_commands import bench
-from test_bench_delivery import run_of
 
 from liftbridge.bench import events, failures, main, messages, running
 from liftbridge.bench.errors import BenchError

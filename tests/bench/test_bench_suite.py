@@ -10,25 +10,14 @@ from pathlib import Path
 
 import no_sync
 import pytest
-from harness import Done, run_python, start_python
+from bench_support import BENCHMARKS, bench, rows, script
+from harness import run_python, start_python
 from ports import free_port
 from rounds import soak
-from test_bench_commands import bench
 
 from liftbridge.bench.main import parser
 
-BENCHMARKS = Path(__file__).parent.parent.parent / "benchmarks"
 COUNTS = ("1 replica", "3 replicas")
-
-
-def script(name: str, *arguments: object, cwd: Path, seconds: float = 200) -> Done:
-    return run_python(BENCHMARKS / name, *arguments, folder=cwd, seconds=seconds)
-
-
-def rows(text: str, heading: str) -> "list[list[str]]":
-    """The cells of the table below a heading, without its head."""
-    lines = text.partition(f"### {heading}\n\n")[2].partition("\n\n")[0].splitlines()[2:]
-    return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
 
 
 def compared(name, *policies):

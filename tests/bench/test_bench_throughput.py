@@ -5,9 +5,9 @@ import subprocess
 import sys
 
 import pytest
+from bench_support import rows
 from deploy_tools import program
 from ports import free_port
-from test_bench_suite import rows
 
 from liftbridge.client import sync
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 
 import pytest
+from imported_partitions import copied, records
 from original_files import Message, write_segment
-from test_importing_messages import copied, records
 
 
 @pytest.fixture(autouse=True)

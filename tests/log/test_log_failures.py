@@ -7,7 +7,16 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
-from log_helpers import SEGMENT_HEADER, indexes, numbered, numbers, open_log, read_all, segments
+from log_helpers import (
+    SEGMENT_HEADER,
+    descriptor_replaced,
+    indexes,
+    numbered,
+    numbers,
+    open_log,
+    read_all,
+    segments,
+)
 
 from liftbridge.log import LogClosedError, LogFailedError
 
@@ -21,19 +30,6 @@ def file_size_limit(limit):
         yield
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
-
-
-@contextmanager
-def descriptor_replaced(fd, path, flags):
-    """The descriptor belongs to another file for a while, so that real system calls on it really fail."""
-    saved, other = os.dup(fd), os.open(path, flags)
-    os.dup2(other, fd)
-    os.close(other)
-    try:
-        yield
-    finally:
-        os.dup2(saved, fd)
-        os.close(saved)
 
 
 @pytest.mark.parametrize("written", [0, 1, 79, 80, 200])

@@ -5,8 +5,7 @@ import os
 import pytest
 import trio
 import trio.testing
-from log_helpers import numbered, open_log
-from test_log_failures import descriptor_replaced
+from log_helpers import descriptor_replaced, numbered, open_log
 
 from liftbridge._log import MAX_LOGS
 from liftbridge.log import GroupCommitFlusher, LogFailedError

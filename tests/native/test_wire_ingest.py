@@ -1,81 +1,28 @@
 """Parsing of NATS messages and envelopes into stored records and acks, in chunks of any size."""
 
 import itertools
-import uuid
 
 import pytest
-from callers import Caller, publish_envelope, upstream
+from callers import Caller, upstream
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from receiver import NOW, Receiver, envelope, msg, published_acks
 from rounds import soak
 
-from liftbridge._log import BatchBuilder, crc32c
-from liftbridge.log import Log, LogOptions
+from liftbridge._log import crc32c
 from liftbridge.native._wire import (
     AckRouter,
     MessageCollectingSink,
     NatsParser,
-    PartitionSink,
     ProtocolError,
     PublishCallKind,
     RouteTable,
     StreamRoute,
-    decode_ack_envelope,
-    message_prefix,
 )
 from liftbridge.proto import api_pb2
 
-NOW = 1_790_000_000_000_000_000
 VECTOR = bytes.fromhex("B90E43B4000800001201 6B1A0176".replace(" ", ""))
 VECTOR_CRC = bytes.fromhex("B90E43B4000C0100DF5918B812016B1A0176")
-
-
-class Receiver:
-    """A partition reduced to its sink and its log."""
-
-    def __init__(self, directory, **options):
-        self.log = Log.open(directory, stream_id=uuid.uuid4(), partition=0, options=LogOptions())
-        settings = {
-            "stream": b"orders",
-            "base_subject": b"foo",
-            "builder": BatchBuilder(),
-            "next_offset": 0,
-            "last_timestamp": 0,
-            "max_message_bytes": 1 << 20,
-            "batch_max_messages": 1024,
-            "check_offsets": False,
-        }
-        self.sink = PartitionSink(self, **(settings | options))
-        self.parser = NatsParser(chunk=4096)
-        self.parser.attach(1, self.sink)
-        self.control = []
-
-    def on_messages(self):
-        if self.sink.builder.count:
-            self.log.writer.append(self.sink.builder)
-            self.sink.appended(self.log.next_offset)
-
-    def receive(self, data, now=NOW):
-        self.parser.feed(data)
-        while True:
-            step = self.parser.parse(now)
-            if isinstance(step, bytes):
-                self.control.append(step)
-                continue
-            for owner in self.parser.take_touched():
-                owner.on_messages()
-            if step is None:
-                return
-
-    def messages(self):
-        return read_all(self.log)
-
-    def acks(self):
-        """Every ack there is to send, as (inbox, Ack)."""
-        sent = self.sink.refusals()
-        sent += self.sink.leader_acks.release(self.log.next_offset, NOW + 5)
-        sent += self.sink.commit_acks.release(self.log.next_offset, NOW + 5)
-        return published_acks(sent)
 
 
 @pytest.fixture(scope="module")
@@ -83,42 +30,6 @@ def new_directory(tmp_path_factory):
     """Return a function that names a directory for each example. `mktemp` would list all earlier ones."""
     parent, numbers = tmp_path_factory.mktemp("examples"), itertools.count()
     return lambda: parent / str(next(numbers))
-
-
-def read_all(log):
-    messages = []
-    offset = 0
-    while offset < log.next_offset:
-        data, offset = log.reader.read_frames(offset, log.next_offset, message_prefix(b"orders", 0))
-        position = 0
-        while position < len(data):
-            assert data[position] == 0
-            length = int.from_bytes(data[position + 1 : position + 5], "big")
-            messages.append(api_pb2.Message.FromString(data[position + 5 : position + 5 + length]))
-            position += 5 + length
-    return messages
-
-
-def published_acks(data):
-    acks = []
-    while data:
-        line, _, rest = data.partition(b"\r\n")
-        verb, inbox, size = line.split(b" ")
-        assert verb == b"PUB"
-        payload, data = rest[: int(size)], rest[int(size) :]
-        assert data[:2] == b"\r\n"
-        data = data[2:]
-        acks.append((inbox.decode(), api_pb2.Ack.FromString(decode_ack_envelope(payload))))
-    return acks
-
-
-def msg(payload, subject=b"foo", reply=b"", sid=1):
-    line = b" ".join(part for part in (b"MSG", subject, b"%d" % sid, reply, b"%d" % len(payload)) if part)
-    return line + b"\r\n" + payload + b"\r\n"
-
-
-def envelope(**fields):
-    return publish_envelope(api_pb2.Message(**fields).SerializeToString())
 
 
 @pytest.fixture

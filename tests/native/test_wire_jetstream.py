@@ -6,8 +6,7 @@ import json
 import re
 
 import pytest
-from test_wire_ingest import NOW, Receiver, envelope, published_acks
-from test_wire_message_ids import known
+from receiver import NOW, Receiver, envelope, known, published_acks
 
 PUB = re.compile(rb"PUB (\S+) (\d+)\r\n")
 

@@ -6,21 +6,12 @@ import random
 import uuid
 
 import pytest
+from receiver import NOW, SECOND, WINDOW, Receiver, envelope, known, published_acks
 from rounds import soak
-from test_wire_ingest import NOW, Receiver, envelope, published_acks
 
-from liftbridge._log import BatchBuilder, DeduplicationState
+from liftbridge._log import BatchBuilder
 from liftbridge.log import Log, LogOptions
 from liftbridge.proto import api_pb2
-
-SECOND = 10**9
-WINDOW = 120 * SECOND
-
-
-def known(window=WINDOW, max_bytes=1 << 20):
-    ids = DeduplicationState()
-    ids.configure(window, max_bytes)
-    return ids
 
 
 @pytest.fixture

@@ -8,36 +8,23 @@ import time
 import uuid
 
 import pytest
+from receiver import IN_DOUBT, NOW, Receiver, envelope, msg, publish, published_acks
 from rounds import soak
-from test_wire_ingest import NOW, Receiver, envelope, msg, published_acks
 
 from liftbridge._log import DeduplicationState, ReceivedBatches
 from liftbridge.log import DiskBandwidthThrottle, Log, LogOptions, SharedLogResources
 from liftbridge.log.clock import ClockSkewHistory
 from liftbridge.log.deduplication import limit_producers
 from liftbridge.log.files import index_path
-from liftbridge.proto import api_pb2
 
 SECOND = 10**9
 HOUR = 3600 * SECOND
 MISSING = "earlier messages of its producer are missing"
-IN_DOUBT = "its producer is not known any more; the message may have been stored or not"
 
 
 @pytest.fixture
 def receiver(tmp_path):
     return Receiver(tmp_path / "log", deduplication=DeduplicationState())
-
-
-def publish(receiver, producer, number, *, value=b"v", now=NOW, stream="orders", **fields):
-    """Publish a numbered message. Return its offset, or why it was refused."""
-    message = envelope(value=value, producer=producer, number=number, stream=stream, ackInbox="in", **fields)
-    receiver.receive(msg(message), now)
-    ((_, ack),) = receiver.acks()
-    if ack.ackError:
-        return ack.reason or api_pb2.Ack.Error.Name(ack.ackError)
-    assert not ack.duplicate  # for ids only
-    return ack.offset
 
 
 def test_next_number_is_stored_and_repeated_one_gets_the_ack_of_the_first(receiver):

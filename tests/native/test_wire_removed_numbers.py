@@ -12,9 +12,8 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from receiver import IN_DOUBT, Receiver, publish
 from rounds import soak
-from test_wire_ingest import Receiver
-from test_wire_producer_numbers import IN_DOUBT, publish
 
 from liftbridge._log import DeduplicationState, ReceivedBatches
 from liftbridge.log import DiskBandwidthThrottle, Log, LogOptions, saved_producers

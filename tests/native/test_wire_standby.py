@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from callers import publish_envelope
 from harness import run_command
-from test_wire_ingest import Receiver
+from receiver import Receiver
 
 from liftbridge._log import DeduplicationState
 from liftbridge.core.replication.standby import MAX_SKEW, USUAL_SKEW, ListenerState, interleave, without_newer

@@ -7,6 +7,7 @@ import os
 import struct
 import uuid
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -246,3 +247,16 @@ def segments(directory: Path) -> list[Path]:
 
 def indexes(directory: Path) -> list[Path]:
     return sorted(directory.glob("*.index"))
+
+
+@contextmanager
+def descriptor_replaced(fd, path, flags):
+    """The descriptor belongs to another file for a while, so that real system calls on it really fail."""
+    saved, other = os.dup(fd), os.open(path, flags)
+    os.dup2(other, fd)
+    os.close(other)
+    try:
+        yield
+    finally:
+        os.dup2(saved, fd)
+        os.close(saved)

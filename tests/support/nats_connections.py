@@ -5,6 +5,7 @@ import logging
 import re
 import signal
 import socket
+import uuid
 from contextlib import asynccontextmanager, contextmanager
 
 import trio
@@ -154,3 +155,17 @@ def reload(nats, config):
     ports = nats.directory / "ports"
     file.write_text(f"host: 127.0.0.1\nport: {nats.port}\nports_file_dir: {ports}\n{config}\n")
     nats.process.send_signal(signal.SIGHUP)
+
+
+async def wait_routed(receiver, servers):
+    """Wait until these servers know the subscriptions of a connection. They learn them in order."""
+    for server in servers:
+        subject, inbox = f"routed.{uuid.uuid4().hex}", Inbox()
+        sid = await receiver.subscribe(subject, inbox.sink)
+        async with connected(server.url) as sender:
+            with trio.fail_after(SECONDS):
+                while not inbox.values:
+                    await sender.send(publish(subject, b"x"))
+                    await sender.flush()
+                    await trio.sleep(0.01)
+        receiver.unsubscribe(sid)

@@ -79,7 +79,7 @@ PATHS = {
         "client/test_client_calls.py",
         "client/test_client_errors.py",
         "client/test_client_keyed.py",
-        "client/test_client_parts.py",
+        "client/test_client_rare_outcomes.py",
         "client/test_client_tracing.py",
         "client/test_sync.py",
         "console/test_console_actions.py",

@@ -3,6 +3,7 @@
 import shutil
 
 import pytest
+import trio
 from virtual_cluster.calls import (
     create,
     described,
@@ -33,7 +34,7 @@ from virtual_cluster.servers import (
     wait_log,
     wait_state,
 )
-from virtual_cluster.steps import STREAM
+from virtual_cluster.steps import STREAM, numbers, prepare, read_all
 
 from liftbridge.broker.cluster.bootstrap import MembershipRefusedError
 from liftbridge.client import StatusCode
@@ -224,3 +225,23 @@ async def test_internal_streams_get_replicas_as_the_cluster_grows_and_shrinks(cl
     await wait_replicas("s2", "s3")
     await wait_state("s2", "s1", None)
     assert await cursor(cursors[0]) == 100
+
+
+@pytest.mark.parametrize("fault", ["kill", "lost-disk"])
+@scenario
+async def test_drained_server_keeps_the_majority_while_the_others_fail_in_turn(cluster, fault):
+    await cluster.form()
+    await prepare(cluster)
+    async with cluster.client() as client:
+        await client.cluster.drain("s2")
+    await stop(cluster, "s1")
+    await trio.sleep(5)
+    cluster.kill("s3")
+    if fault == "lost-disk":
+        shutil.rmtree(cluster.directories["s3"])
+        cluster.start("s3")
+    cluster.start("s1")
+    async with cluster.client("s2") as client:
+        await trio.sleep(10)
+        await client.create_stream("new")
+    assert await read_all(cluster) == numbers(1, 10)

@@ -2,10 +2,11 @@
 
 import pytest
 import trio
+from virtual_cluster import calls
 from virtual_cluster.calls import create, poll, poll_for, refused, rpc, send_all, send_until_acked, wait_moved
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet, log_of, restart, start, stop, wait_log
-from virtual_cluster.steps import STREAM
+from virtual_cluster.steps import FREQUENT_SNAPSHOTS, STREAM, prepare, take_snapshot, wait_healthy
 
 from liftbridge.client import StatusCode
 from liftbridge.proto import api_pb2
@@ -248,3 +249,23 @@ async def test_removals_are_logged_and_explained(cluster):
     causes = "has left", r"has left: 'no\ncommit", "was replaced", "was silent"
     assert all(cause in line and len(line) < 500 for cause, line in zip(causes, lines, strict=True))
     assert ["WARN" in line for line in lines] == [False, True, False, True]
+
+
+@scenario
+async def test_coordinator_that_learns_of_its_group_from_a_snapshot_serves_it(cluster):
+    await cluster.form(FREQUENT_SNAPSHOTS | {"clustering.raft.cache.size": 1})
+    await prepare(cluster, "s3")
+    member = {"consumerId": "c", "streams": [STREAM]}
+    await calls.rpc("s1", "JoinConsumerGroup", groupId="of-s1", **member)
+    cluster.network.refuse("s1", "s2")
+    cluster.network.refuse("s2", "s1")
+    joined = await calls.rpc("s1", "JoinConsumerGroup", groupId="g", **member)
+    assert joined.coordinator == "s2"
+    async with cluster.client("s1") as client:
+        await take_snapshot(cluster, client, "s1")
+    cluster.network.heal()
+    await wait_healthy(cluster)
+    found = await calls.rpc(
+        "s2", "FetchConsumerGroupAssignments", groupId="g", consumerId="c", epoch=joined.epoch
+    )
+    assert [each.stream for each in found.assignments] == [STREAM]

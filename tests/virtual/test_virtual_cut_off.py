@@ -17,11 +17,12 @@ from virtual_cluster.steps import (
     publish_until_acked,
     read_replica,
     until,
+    wait_healthy,
     within,
 )
 from virtual_cluster.world import world
 
-from liftbridge.client import StatusCode
+from liftbridge.client import NotFoundError, StatusCode
 from liftbridge.proto import api_pb2
 
 CURSORS = "__cursors"
@@ -191,3 +192,24 @@ async def test_deposed_leader_gives_no_old_answer(cluster, leader, fault):
             await trio.sleep(0.1)  # the requests are the first thing that the server sees
             cluster.resume(leader)
     assert not wrong, f"11 is stored, but {leader} answers {wrong}"
+
+
+@scenario
+async def test_client_creates_a_stream_although_its_server_is_cut_off(cluster):
+    await cluster.form()
+    await wait_healthy(cluster)
+    async with cluster.client("s1") as client:
+        cluster.cut_off("s1")
+        await trio.sleep(2)
+        await client.create_stream("new", timeout=20)
+
+
+@scenario
+async def test_second_server_reports_a_misspelled_stream(cluster):
+    await cluster.form()
+    await wait_healthy(cluster)
+    async with cluster.client("s1") as client:
+        cluster.cut_off("s1")
+        await trio.sleep(2)
+        with pytest.raises(NotFoundError):
+            await client.delete_stream("misspelled", timeout=20)

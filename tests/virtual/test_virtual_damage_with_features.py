@@ -5,8 +5,8 @@ import os
 import pytest
 import trio
 from chaos.copies import copy_stream
-from test_virtual_lost_data import accept_loss
 from virtual_cluster.calls import all_values, create, poll_for, send, send_all
+from virtual_cluster.offline_commands import accept_loss
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, files_with, form_quiet, start, stop, wait_log
 from virtual_cluster.side_streams import start_mirror

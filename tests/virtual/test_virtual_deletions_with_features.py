@@ -3,9 +3,11 @@
 import pytest
 import trio
 from chaos.changing_values import current_values
-from test_virtual_deletions import (
+from virtual_cluster.calls import all_messages, poll, poll_for, reassign
+from virtual_cluster.compacted_stream import (
     FILLED,
     KEY,
+    LONG_RETENTION,
     OLD,
     REMOVAL_SECONDS,
     compacted_stream,
@@ -15,7 +17,6 @@ from test_virtual_deletions import (
     status_text,
     wait_off_disks,
 )
-from virtual_cluster.calls import all_messages, poll, poll_for, reassign
 from virtual_cluster.raw_rpc import CallEndedError, open_call
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, files_with, segments, start, stop
@@ -25,8 +26,6 @@ from virtual_cluster.workers import wait_figures, worker_at
 
 import liftbridge.client as lc
 from liftbridge.protocol.reader_state import ReaderState
-
-LONG_RETENTION = {"streams.compact.tombstone.retention": "1h"}
 
 
 @pytest.mark.parametrize("size", [1, 3])

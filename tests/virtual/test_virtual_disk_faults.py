@@ -5,8 +5,11 @@ from contextlib import suppress
 
 import pytest
 import trio
+from chaos.progress import DISK_SECONDS
+from virtual_cluster import calls, raw_rpc
 from virtual_cluster.disk import LOGS
 from virtual_cluster.nats_client import nats_subscriber
+from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import (
     STREAM,
@@ -22,10 +25,13 @@ from virtual_cluster.steps import (
     wait_healthy,
     within,
 )
+from virtual_cluster.workers import worker_at
 from virtual_cluster.world import world
 
-from liftbridge.client import LiftbridgeError, PublishError, UnknownOutcomeError
+from liftbridge.client import LiftbridgeError, PublishError, StatusCode, UnknownOutcomeError
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.keys import partition_of_key
+from liftbridge.protocol.reasons import TRAILER, Reason
 
 
 @pytest.mark.parametrize(
@@ -176,3 +182,66 @@ async def test_refusal_of_a_resend_does_not_deny_the_first_attempt(cluster, thro
     await wait_healthy(cluster)
     assert await read_all(cluster) == numbers(1, 11)
     assert isinstance(failure.value, UnknownOutcomeError), f"11 is stored, but: {failure.value!r}"
+
+
+@pytest.mark.parametrize("hanging", ["logs", "logs-then-journal"])
+@scenario
+async def test_no_call_waits_for_a_log_that_cannot_be_opened(cluster, hanging):
+    """The logs of s2 never open. If its journal hangs too, it cannot learn that it has been replaced.
+
+    A call that needs neither s2 as the leader nor a commit is served. Any other may end with an error that
+    lets the client retry.
+    """
+    await cluster.form()
+    await trio.sleep(1)  # the internal streams get their replicas
+    await wait_healthy(cluster)
+    cluster.disks["s2"].hang(only=LOGS)
+    async with cluster.client("s1") as client:
+        with trio.move_on_after(1):  # the call waits for the logs
+            await client.create_stream(STREAM, partitions=3, replication_factor=3, keyed=True)
+        leaders = [each.leader for each in (await client.stream(STREAM)).partitions.values()]
+    assert "s2" in leaders and len(set(leaders)) == 3
+    if hanging == "logs-then-journal":
+        cluster.disks["s2"].hang()
+
+    keys = {partition_of_key(b"%d" % number, 3): b"%d" % number for number in range(20)}
+
+    async def subscribe(number):
+        async with calls.subscription("s2", partition=number):
+            pass
+
+    async def resume(number):
+        async with calls.subscription("s2", partition=number, resume=True):
+            pass
+
+    async def read_replica(number):
+        async with raw_rpc.open_call(
+            "s2", "Subscribe", stream=STREAM, partition=number, readISRReplica=True
+        ) as call:
+            await call.receive()
+
+    async def work(number):
+        async with worker_at("s2", partition=number) as worker:
+            await worker.receive()
+
+    async def fetch_key(number):
+        await raw_rpc.call("s2", "FetchKey", stream=STREAM, key=keys[number])
+
+    async def send(number):
+        await raw_rpc.call("s2", "Publish", stream=STREAM, partition=number, key=keys[number])
+
+    async def check(call, number):
+        # The other leaders can commit once s2 has left their in-sync replicas.
+        is_quick = leaders[number] != "s2" and call in (subscribe, resume, read_replica, send)
+        with within(1 if is_quick else DISK_SECONDS, f"{call.__name__} of partition {number} ends"):
+            try:
+                await call(number)
+            except CallEndedError as error:
+                reason = error.trailers.get(TRAILER)
+                may_retry = error.code is StatusCode.UNAVAILABLE or reason == Reason.PUBLISH_AGAIN
+                assert may_retry and not is_quick, error
+
+    async with trio.open_nursery() as tasks:
+        kinds = subscribe, resume, read_replica, work, fetch_key, send
+        for call, number in itertools.product(kinds, range(3)):
+            tasks.start_soon(check, call, number)

@@ -1,11 +1,23 @@
 """Replicas that may have lost messages wait for the others, and the status and the operator can tell why."""
 
+import shutil
+
 import pytest
 import trio
 from virtual_cluster.calls import all_values, create, described, poll, rpc, send, send_all, status
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import choose_leader, form_quiet, leader, segments, start, wait_isr
-from virtual_cluster.steps import STREAM
+from virtual_cluster.servers import choose_leader, form_quiet, leader, segments, start, stop, wait_isr
+from virtual_cluster.steps import (
+    STREAM,
+    leaderships,
+    numbers,
+    prepare,
+    publish,
+    read_all,
+    wait_healthy,
+    wait_line,
+)
+from virtual_cluster.world import world
 
 from liftbridge.log.manifest import MANIFEST_FILE
 
@@ -63,3 +75,24 @@ async def test_operator_ends_the_wait_and_removes_a_server_that_is_gone(cluster)
         await client.cluster.set_replication_factor(STREAM, 2)
         await client.cluster.remove("s3")
     await poll(lambda: status("s1"), lambda found: len(found.brokers) == 2 and not found.troubled)
+
+
+@scenario
+async def test_eligible_replica_that_replaces_its_log_lets_no_stale_replica_lead(cluster):
+    await cluster.form()
+    await prepare(cluster, "s2")
+    await stop(cluster, "s1")
+    async with cluster.client("s2") as client:
+        await publish(client, numbers(11, 20))
+    await stop(cluster, "s3")  # it stays eligible, because s2 cannot commit alone
+    for segment in cluster.directories["s3"].glob(f"streams/*/0/{0:020}.log"):
+        shutil.copy(segment, segment.with_name(f"{10**9:020}.log"))
+    cluster.start("s3")
+    await wait_line(f"{STREAM}/0: its log is deleted")
+    cluster.kill("s2")
+    await start(cluster, "s1")
+    await trio.sleep(12)
+    assert leaderships(since=world.now() - 12) == []
+    await start(cluster, "s2")
+    await wait_healthy(cluster)
+    assert await read_all(cluster) == numbers(1, 20)

@@ -1,6 +1,7 @@
 """Edits, purges and erasures apply to absent replicas, new replicas and new leaders."""
 
 import shutil
+from datetime import timedelta
 
 import trio
 from virtual_cluster.calls import (
@@ -14,6 +15,7 @@ from virtual_cluster.calls import (
     send_all,
     wait_moved,
 )
+from virtual_cluster.disk import LOGS
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
     choose_leader,
@@ -22,10 +24,11 @@ from virtual_cluster.servers import (
     form_quiet,
     segments,
     start,
+    stop,
     wait_isr,
     wait_log,
 )
-from virtual_cluster.steps import STREAM
+from virtual_cluster.steps import STREAM, numbers, prepare, read_replica, wait_healthy
 
 from liftbridge.client import AckPolicy
 
@@ -158,3 +161,21 @@ async def test_old_copy_is_replaced_after_the_metadata_has_forgotten_its_erasure
     await wait_log("s3", "its log is deleted, and copied again")
     assert await offsets_at(cluster, "s3", STREAM) == list(range(2100, 2150))
     assert not files_with(cluster, "s3", secret(STREAM, 0)) and not await erase(STREAM, 0, 2099)
+
+
+@scenario
+async def test_setting_that_changes_while_a_log_opens_takes_effect(cluster):
+    await cluster.form()
+    quick = {"segment_max_bytes": 256, "cleaner_interval": timedelta(seconds=1)}
+    await prepare(cluster, "s2", retention_max_age=timedelta(seconds=5), **quick)
+    await stop(cluster, "s3")
+    async with cluster.client("s1") as client:
+        await client.cluster.edit_stream(STREAM, retention_max_age=timedelta(days=1))
+    cluster.disks["s3"].slow_down(0.5, only=LOGS)  # it catches up with the metadata before the log is open
+    await start(cluster, "s3")
+    cluster.disks["s3"].repair()
+    await wait_healthy(cluster)
+    await choose_leader(cluster, "s3")
+    await trio.sleep(8)
+    for name in cluster.names:
+        assert await read_replica(name) == numbers(1, 10), name

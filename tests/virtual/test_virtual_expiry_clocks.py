@@ -4,17 +4,17 @@ import pytest
 import trio
 from chaos.changing_values import current_values
 from chaos.copies import back_up_and_restore
-from test_virtual_deletions import (
+from virtual_cluster.calls import all_values, poll
+from virtual_cluster.compacted_stream import (
     FILLED,
     KEY,
+    LONG_RETENTION,
     compacted_stream,
     expiry_tombstones,
     fill_and_wait,
     put,
     status_text,
 )
-from test_virtual_deletions_with_features import LONG_RETENTION
-from virtual_cluster.calls import all_values, poll
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, files_with, start, stop
 from virtual_cluster.side_streams import start_mirror

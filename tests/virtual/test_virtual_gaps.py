@@ -5,11 +5,11 @@ import re
 import pytest
 import trio
 from chaos.gaps import DAY, check_losses
-from test_virtual_standby import FAILOVER, LEADER, create, delayed_transfer
 from virtual_cluster import servers
 from virtual_cluster.faults import FAULTS
 from virtual_cluster.plain_stream import PLAIN
 from virtual_cluster.scenarios import scenario
+from virtual_cluster.standby_steps import FAILOVER, LEADER, create, delayed_transfer
 from virtual_cluster.steps import elect, wait_healthy, wait_line
 from virtual_cluster.world import world
 

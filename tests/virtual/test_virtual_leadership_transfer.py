@@ -4,7 +4,7 @@ import itertools
 from functools import partial
 
 import trio
-from virtual_cluster import raw_rpc
+from virtual_cluster import calls, raw_rpc
 from virtual_cluster.calls import (
     all_values,
     create,
@@ -15,6 +15,7 @@ from virtual_cluster.calls import (
     send_all,
 )
 from virtual_cluster.disk import JOURNAL
+from virtual_cluster.nats_client import nats_subscriber
 from virtual_cluster.publishers import undisturbed_publishers
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
@@ -29,7 +30,7 @@ from virtual_cluster.servers import (
     wait_isr,
     wait_log,
 )
-from virtual_cluster.steps import STREAM
+from virtual_cluster.steps import STREAM, numbers, prepare, read_all
 
 from liftbridge.client import StatusCode
 from liftbridge.proto import api_pb2
@@ -201,3 +202,33 @@ async def test_servers_that_all_stop_wait_for_nobody(cluster):
     await form_with_one_waiting(cluster)
     await stop(cluster, "s1")
     await wait_exit(cluster, "s2")
+
+
+@scenario
+async def test_leader_that_returns_drops_what_it_held_beside_its_successor(cluster):
+    """The successor gets no response from the old leader, so both receive every message for a while."""
+    await cluster.form()
+    await prepare(cluster, "s2")
+    cluster.network.cut("s2", "s3")
+    await calls.rpc("s1", "ElectLeaders", stream=STREAM, leader="s3")
+    await wait_log("s3", f"{STREAM}/0 leads at")
+    cluster.network.heal()
+    await calls.send_all("s1", [b"%d" % number for number in numbers(11, 20)])
+    await choose_leader(cluster, "s2")
+    await calls.send("s2", b"21")
+    assert await read_all(cluster) == numbers(1, 21)
+
+
+@scenario
+async def test_leader_that_abandons_its_link_to_nats_during_a_transfer_stores_each_message_once(cluster):
+    await form_quiet(cluster)
+    await prepare(cluster, "s2")
+    cluster.network.forget("s3", cluster.nats)
+    async with nats_subscriber(cluster, "unused") as nats, trio.open_nursery() as nursery:
+        nursery.start_soon(choose_leader, cluster, "s3")
+        for value in range(11, 1500):
+            await nats.publish(STREAM, api_pb2.Message(value=b"%d" % value))
+            await trio.sleep(0.01)
+    stored = await read_all(cluster)
+    assert stored[-100:] == numbers(1400, 1499)
+    assert len(stored) == len(set(stored))

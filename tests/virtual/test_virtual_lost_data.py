@@ -1,9 +1,7 @@
 """Servers that have lost messages or metadata get them back from the others."""
 
-import io
 import os
 import shutil
-from contextlib import redirect_stdout
 from functools import partial
 
 import pytest
@@ -21,6 +19,7 @@ from virtual_cluster.calls import (
     wait_moved,
 )
 from virtual_cluster.disk import LOGS
+from virtual_cluster.offline_commands import accept_loss
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
     choose_leader,
@@ -37,11 +36,11 @@ from virtual_cluster.servers import (
     wait_isr,
     wait_log,
 )
-from virtual_cluster.steps import STREAM, wait_healthy
+from virtual_cluster.steps import STREAM, prepare, wait_healthy
 
 from liftbridge.admin.health import reasons
 from liftbridge.broker.datadir.manifest import load_manifest
-from liftbridge.cli.logs import log as log_command
+from liftbridge.client import UnavailableError
 from liftbridge.log.files import log_key
 from liftbridge.log.manifest import MANIFEST_FILE
 from liftbridge.proto import api_pb2
@@ -394,12 +393,6 @@ async def test_replica_without_a_manifest_waits_for_all_others(cluster, end):
     assert await all_values(await leader(cluster)) == VALUES
 
 
-def accept_loss(cluster, name):
-    options = log_command.parser().parse_args(["repair", str(cluster.directories[name]), "--accept-loss"])
-    with redirect_stdout(io.StringIO()):
-        assert options.run(options) == 0
-
-
 @scenario
 async def test_accepted_loss_is_repaired_if_a_running_replica_has_the_messages(cluster):
     await form_filled(cluster)
@@ -715,3 +708,22 @@ async def test_metadata_and_identity_are_replaced_together(cluster):
     await wait_log("s1", "The metadata is copied from s2, s3")
     await wait_isr(cluster)
     assert await own_values("s1", len(VALUES)) == VALUES
+
+
+@pytest.mark.parametrize("min_isr", ["1", "2"])
+@scenario
+async def test_cursors_after_the_last_running_server_loses_its_disk(cluster, min_isr):
+    await cluster.form({"clustering.min.insync.replicas": int(min_isr)})
+    await prepare(cluster)
+    async with cluster.client() as client:
+        await client.set_cursor("c", STREAM, 0, 7)
+    await stop(cluster, "s1", "s2")
+    cluster.kill("s3")
+    shutil.rmtree(cluster.directories["s3"])
+    await start(cluster, *cluster.names)
+    async with cluster.client() as client:
+        if min_isr == "1":
+            with pytest.raises(UnavailableError, match="cluster elect STREAM --unclean"):
+                await client.fetch_cursor("c", STREAM, 0)
+            await client.cluster.elect("__cursors", unclean=True)
+        assert await client.fetch_cursor("c", STREAM, 0) == 7

@@ -21,6 +21,7 @@ from virtual_cluster.calls import (
     voters,
     wait_moved,
 )
+from virtual_cluster.offline_commands import recover
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
     SEED,
@@ -40,7 +41,6 @@ from virtual_cluster.steps import FREQUENT_SNAPSHOTS, STREAM, leaderships, take_
 from virtual_cluster.workers import wait_figures, worker_at
 from virtual_cluster.world import world
 
-from liftbridge.admin.recovery import planned_recovery
 from liftbridge.broker.cluster.bootstrap import MembershipRefusedError
 from liftbridge.broker.metadata.initial_journal import BootstrapError
 from liftbridge.client import ConflictError
@@ -57,13 +57,6 @@ async def form_filled(cluster, settings=None, size=3):
     await create("s1", replicationFactor=size, minIsr={"value": 2})
     await choose_leader(cluster, "s1")
     await send_all("s1", VALUES)
-
-
-def recover(cluster, name="s3"):
-    """Return what the command lists, by stream."""
-    with planned_recovery(cluster.directories[name], world.log) as recovery:
-        recovery.apply()
-    return {recovery.state.stream_by_id(where[0]).name: loss for where, loss in recovery.losses.items()}
 
 
 async def continue_on_s3(cluster):

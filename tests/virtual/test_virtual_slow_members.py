@@ -2,12 +2,12 @@
 
 import pytest
 import trio
-from test_virtual_handovers import COUNT, consume, end_of, form, member, next_of, positions
 from virtual_cluster.calls import rpc, send_all
 from virtual_cluster.faults import FAULTS
 from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import leader, log_of, running
+from virtual_cluster.small_group import COUNT, consume, end_of, form, member, next_of, positions
 from virtual_cluster.steps import STREAM, move, until, within
 
 from liftbridge.client import LiftbridgeError, Reason, RpcError, StatusCode

@@ -3,7 +3,6 @@
 import itertools
 import re
 from collections import Counter
-from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
@@ -14,24 +13,14 @@ from virtual_cluster.calls import described, poll
 from virtual_cluster.faults import FAULTS
 from virtual_cluster.moments import create_unfinished_upgrade
 from virtual_cluster.nats_client import nats_subscriber
-from virtual_cluster.plain_stream import PLAIN, PlainStream
+from virtual_cluster.plain_stream import PLAIN
 from virtual_cluster.scenarios import scenario
+from virtual_cluster.standby_steps import FAILOVER, LEADER, create, delayed_transfer
 from virtual_cluster.steps import elect, leader_of, wait_healthy, wait_line, within
 from virtual_cluster.world import world
 
 from liftbridge.client import Move
 from liftbridge.proto import api_pb2
-
-LEADER = "s2"
-FAILOVER = 6
-
-
-async def create(cluster, config=None, **settings):
-    await servers.form_quiet(cluster, config)
-    plain = PlainStream(cluster)
-    async with cluster.client() as client:
-        await plain.create(client, LEADER, **settings)
-    return plain
 
 
 async def listening(cluster, **settings):
@@ -47,19 +36,6 @@ async def flowing(cluster, config=None, *, pause=0.05, values=None, **settings):
     plain.start(pause, values)
     await plain.wait_listeners(settings.get("replication_factor", 3) - 1)
     return plain
-
-
-@asynccontextmanager
-async def delayed_transfer(cluster):
-    """Run a block while the leader holds messages for s1, which waits for a response from NATS."""
-    async with cluster.client() as client, trio.open_nursery() as tasks:
-        cluster.network.cut_one_way("s1", cluster.nats)
-        tasks.start_soon(elect, client, "s1", PLAIN)
-        await wait_line("plain/0 stopped leading at offset 1")
-        yield
-        await trio.sleep(0.3)
-        cluster.network.heal()
-    await trio.sleep(1)
 
 
 async def fail_over(cluster, plain):

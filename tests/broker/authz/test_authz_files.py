@@ -3,24 +3,11 @@
 from pathlib import Path
 
 import pytest
+from authz_models import MODEL, matcher, with_effect
 
 from liftbridge.broker.authz import AuthorizationPolicy, AuthzFileError, load_policy
 from liftbridge.broker.authz.policy import MAX_RESOURCE
 
-MODEL = """\
-# the model of the original
-[request_definition]
-r = sub, obj, act
-
-[policy_definition]
-p = sub, obj, act
-
-[policy_effect]
-e = some(where (p.eft == allow))
-
-[matchers]
-m = r.sub == p.sub && r.obj == p.obj && r.act == p.act
-"""
 RULES = "p, ann, orders, Publish\n"
 
 
@@ -34,21 +21,9 @@ def _load(tmp_path: Path):
     return load
 
 
-def matcher(text: str) -> str:
-    """The model with another expression."""
-    return MODEL.replace("r.sub == p.sub && r.obj == p.obj && r.act == p.act", text)
-
-
 def with_roles(text: str) -> str:
     """The model with roles of clients and of resources, and another expression."""
     return matcher(text) + "[role_definition]\ng = _, _\ng2 = _, _\n"
-
-
-def with_effect(effect: str) -> str:
-    """The model whose rules have an effect of their own."""
-    return MODEL.replace("p = sub, obj, act", "p = sub, obj, act, eft").replace(
-        "some(where (p.eft == allow))", effect
-    )
 
 
 def test_model_of_the_original_matches_client_resource_and_action(load):

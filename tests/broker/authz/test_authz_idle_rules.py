@@ -5,10 +5,9 @@ import unicodedata
 from pathlib import Path
 
 import pytest
+from authz_models import EFFECTS, EXPRESSIONS, MODEL, matcher, with_effect
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_authz_files import MODEL, matcher, with_effect
-from test_authz_matcher import EFFECTS, EXPRESSIONS
 
 from liftbridge.broker.authz import load_policy
 

@@ -6,27 +6,13 @@ from pathlib import Path
 
 import casbin
 import pytest
+from authz_models import EFFECTS, EXPRESSIONS
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from liftbridge.broker.authz import load_policy
 
 NAMES = ["ann", "bob", "team", "a*", "*", "b.c"]
-EXPRESSIONS = [
-    "r.sub == p.sub && r.obj == p.obj && r.act == p.act",
-    "g(r.sub, p.sub) && r.obj == p.obj && r.act == p.act",
-    "g(r.sub, p.sub) && g2(r.obj, p.obj)",
-    "(r.sub == p.sub || p.sub == '*') && keyMatch(r.obj, p.obj)",
-    "r.sub == 'ann' || r.sub == p.sub && keyMatch(r.obj, p.obj) && !(r.act == p.act)",
-    "r.act in ('ann', 'bob') && p.obj == r.obj",
-    "keyMatch2(r.obj, p.obj)",
-]
-EFFECTS = [
-    "some(where (p.eft == allow))",
-    "!some(where (p.eft == deny))",
-    "some(where (p.eft == allow)) && !some(where (p.eft == deny))",
-    "priority(p.eft) || deny",
-]
 name = st.sampled_from(NAMES)
 
 

@@ -4,9 +4,9 @@ import socket
 import threading
 
 import pytest
+from dev_command import Dev
 from harness import Nats, Server
 from ports import free_port
-from test_cli_dev import Dev
 from waiting import TIMEOUT
 
 from liftbridge.admin.dev.nats_probe import running_nats

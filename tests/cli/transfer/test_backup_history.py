@@ -12,14 +12,13 @@ from pathlib import Path
 
 import pytest
 import trio
+from backup_support import at, delete, held, listed, position, values
 from calls import create, fresh, nullable, publish, publish_many, read_all
 from cli_support import cli
 from harness import Server
 from pages import Reader, blocks
 from rounds import soak
 from table_support import read
-from test_cli_backup import delete, position
-from test_object_backups import at, held, listed, values
 
 from liftbridge import client as lc
 from liftbridge.backup.objects.incremental import IncrementalBackup

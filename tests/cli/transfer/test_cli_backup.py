@@ -6,15 +6,13 @@ import os
 import sys
 import threading
 
-import grpc
 import pytest
-import waiting
+from backup_support import delete, megabytes, noise, position, told, wait_restoring
 from calls import (
     TIMEOUT,
     create,
     fresh,
     nullable,
-    partition_metadata,
     publish,
     publish_many,
     read,
@@ -27,38 +25,6 @@ from servers import NO_FAILOVER, SLOW_FAILOVER, Servers, described, values
 
 from liftbridge.proto import api_pb2
 from liftbridge.util.private_files import open_private
-
-
-def told(message):
-    """The fields of a message that a subscriber sees, except for the stream name."""
-    return (
-        message.offset,
-        message.timestamp,
-        message.key,
-        message.value,
-        message.subject,
-        message.replySubject,
-        dict(message.headers),
-    )
-
-
-def noise(count, size=1000):
-    """Messages that no compression makes smaller."""
-    return [os.urandom(size) for _ in range(count)]
-
-
-def megabytes(count):
-    """Fifty such messages for each block of a backup."""
-    return noise(50 * count, 20_000)
-
-
-def delete(stubs, name):
-    stubs.DeleteStream(api_pb2.DeleteStreamRequest(name=name), timeout=30)
-
-
-def position(stubs, cursor, stream, partition=0):
-    request = api_pb2.FetchCursorRequest(stream=stream, partition=partition, cursorId=cursor)
-    return stubs.FetchCursor(request, timeout=30).offset
 
 
 def test_restored_stream_has_all_messages_cursors_and_settings(shared, stubs, tmp_path):
@@ -187,11 +153,6 @@ def test_a_killed_restore_is_replaced_by_the_next_one(shared, stubs, tmp_path, r
     assert "there is a stream" in cli(shared, "restore", str(file), status=4).err
     (shown,) = cli(shared, "stream", "info", name, "--json").documents
     assert [each["readonly"] for each in shown["partitions"]] == [readonly] * 2
-
-
-def wait_restoring(stubs, name):
-    """Wait until a restore has stored messages. Before that, it may not know the stream as its own."""
-    waiting.until(lambda: partition_metadata(stubs, name).newestOffset >= 0, retry_on=grpc.RpcError)
 
 
 def test_a_restore_that_was_replaced_leaves_its_successor_alone(shared, stubs, tmp_path):

@@ -9,6 +9,7 @@ from datetime import timedelta
 import grpc
 import pytest
 import released
+from backup_support import at, back_up, megabytes, noise, position, values
 from calls import TIMEOUT, create, fresh, nullable, publish, publish_many, read_all, until
 from cli_support import CONFIG, NOBODY, cli, started
 from harness import Server
@@ -16,8 +17,6 @@ from queue_calls import Worker
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 from secured import Files
 from servers import described
-from test_cli_backup import megabytes, noise, position
-from test_object_backups import at, back_up, values
 
 from liftbridge.client import sync
 

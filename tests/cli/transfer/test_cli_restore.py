@@ -4,9 +4,9 @@ import os
 import signal
 
 import pytest
+from backup_support import wait_restoring
 from calls import TIMEOUT, create, fresh, publish_many
 from cli_support import cli, started
-from test_cli_backup import wait_restoring
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

@@ -7,16 +7,15 @@ import shutil
 import signal
 import threading
 import time
-from contextlib import contextmanager
 
 import pytest
+from backup_support import at, back_up, delete, held, listed, noise, position, told, values
 from calls import TIMEOUT, create, fresh, nullable, publish, publish_many, read_all, until
 from cli_support import cli, started
 from harness import Server
 from s3_server import error
 from servers import NO_FAILOVER, Servers, described
 from table_support import read
-from test_cli_backup import delete, noise, position, told
 
 from liftbridge.client import NotFoundError, Timestamp, sync
 from liftbridge.tables import TableError, table
@@ -25,11 +24,6 @@ from liftbridge.tables import TableError, table
 @pytest.fixture
 def url(s3):
     return f"s3://bucket/{fresh()}"
-
-
-def back_up(server, url, *arguments, prepare=""):
-    (done,) = cli(server, "backup", *arguments, "-o", url, "--json", prepare=prepare).documents
-    return done
 
 
 def contents(stubs, name, partitions=1):
@@ -41,48 +35,6 @@ def restored(server, url, *arguments, partitions=1):
     copy = fresh()
     cli(server, "restore", url, "--as", copy, *arguments)
     return contents(server.api(), copy, partitions)
-
-
-def listed(url):
-    return [each["backup"] for each in cli(None, "restore", url, "--list", "--json").documents]
-
-
-def values(name, url, **arguments):
-    return read(table(name, source=url, **arguments))["value"].to_pylist()
-
-
-def at(nanoseconds):
-    return f"@{nanoseconds}"
-
-
-@contextmanager
-def held(s3, server, method, part, *arguments, prepare=""):
-    """A command whose first such request waits until the block calls what it gets. That returns the status
-    and the errors of the command."""
-    arrived, free = threading.Event(), threading.Event()
-    first = threading.Lock()  # uploads arrive concurrently, and only one may be held
-
-    def gate(request, answer):
-        if request.method == method and part in request.path and first.acquire(blocking=False):
-            arrived.set()
-            free.wait(TIMEOUT * 4)
-        return answer()
-
-    def finish(number=None):
-        if number is None:
-            free.set()
-        else:
-            process.send_signal(number)
-        said = process.communicate(b"", timeout=TIMEOUT)[1].decode()
-        return process.wait(), said
-
-    s3.gate = gate
-    try:
-        with started(server, *arguments, prepare=prepare) as process:
-            until(arrived.is_set, alive=lambda: process.poll() is None)
-            yield finish
-    finally:
-        free.set()
 
 
 def test_second_backup_sends_only_what_is_new(shared, stubs, s3, url):

@@ -2,7 +2,7 @@
 
 import pytest
 from metadata_cases import copy_of
-from test_stream_changes import STREAM, apply, cluster
+from two_brokers import STREAM, apply, cluster
 
 from liftbridge.core.metadata.operations import AddPartitionsOperation, decode
 from liftbridge.core.metadata.placement import ReplicaPlacement

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from metadata_cases import copy_of
-from test_stream_changes import STREAM, apply, cluster
+from two_brokers import STREAM, apply, cluster
 
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.erasures import (

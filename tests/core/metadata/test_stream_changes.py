@@ -6,6 +6,7 @@ import uuid
 
 import pytest
 from metadata_cases import copy_of, create
+from two_brokers import STREAM, apply, cluster
 
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import (
@@ -26,24 +27,6 @@ from liftbridge.core.metadata.stream_operations import (
 )
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
-
-STREAM = uuid.UUID(int=1)
-
-
-def apply(state, operation):
-    return state.apply(state.applied_index + 1, operation)
-
-
-def cluster(guarantees=DEFAULT_GUARANTEES, **settings):
-    """Two brokers that have a partition each, with a replica on both."""
-    state = ClusterState()
-    for number, name in enumerate(("a", "b")):
-        apply(state, RegisterBrokerOperation(name, uuid.UUID(int=number), feature_level=FEATURE_LEVEL))
-        apply(state, UnfenceBrokerOperation(name, state.brokers[name].epoch))
-    placed = (ReplicaPlacement(("a", "b"), "a"), ReplicaPlacement(("a", "b"), "b"))
-    own = StreamSettings(**settings)
-    apply(state, create(partitions=placed, settings=own, guarantees=guarantees))
-    return state
 
 
 def edit(reset=(), guarantees=DEFAULT_GUARANTEES, **settings):

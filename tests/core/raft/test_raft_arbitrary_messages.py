@@ -8,7 +8,7 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 from one_node import leading, node, store
-from test_raft_codec import MESSAGES
+from raft_strategies import MESSAGES
 
 from liftbridge.core.raft import InvariantError
 

@@ -5,9 +5,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from nats_connections import Inbox, connected, publish, start
+from nats_connections import Inbox, connected, publish, start, wait_routed
 from ports import free_port
-from test_nats_move import wait_routed
 from waiting import until_async
 
 from liftbridge.net.nats.anchors import SubjectAnchors

@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import time
-import uuid
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain, repeat
@@ -12,7 +11,7 @@ from itertools import chain, repeat
 import pytest
 import trio
 from harness import freeze
-from nats_connections import SECONDS, Inbox, advance_until, connected, publish, start
+from nats_connections import SECONDS, Inbox, advance_until, connected, publish, start, wait_routed
 from paced_clock import paced
 from rounds import soak
 from waiting import until_async
@@ -47,20 +46,6 @@ async def wait_joined(servers):
     for one in servers:
         async with connected(one.url) as receiver:
             await wait_routed(receiver, servers)
-
-
-async def wait_routed(receiver, servers):
-    """Wait until these servers know the subscriptions of a connection. They learn them in order."""
-    for server in servers:
-        subject, inbox = f"routed.{uuid.uuid4().hex}", Inbox()
-        sid = await receiver.subscribe(subject, inbox.sink)
-        async with connected(server.url) as sender:
-            with trio.fail_after(SECONDS):
-                while not inbox.values:
-                    await sender.send(publish(subject, b"x"))
-                    await sender.flush()
-                    await trio.sleep(0.01)
-        receiver.unsubscribe(sid)
 
 
 async def send_numbers(connection, name, moved):

@@ -12,10 +12,12 @@ from calls import fresh, until
 from harness import Server, run_command
 from mirroring import write_sources
 from queue_support import GROUP, counted
-from test_server_mirror_state import CURSORS, MINUTE
 
 import liftbridge.client as lc
 from liftbridge.client import sync
+
+CURSORS = {"cursors.stream.partitions": 2}
+MINUTE = timedelta(minutes=1)
 
 
 @pytest.fixture(scope="module")

@@ -14,6 +14,12 @@ For scenarios:
     raw_rpc.py       gRPC calls without the client's retries and routing
     nats_client.py   a client of NATS that exchanges envelopes
 
+For the scenarios of one feature:
+    compacted_stream.py  a key that is deleted, erased or expires
+    small_group.py       members of a group with two partitions
+    standby_steps.py     a transfer of leadership while plain messages arrive
+    offline_commands.py  what an operator does to a stopped server
+
 For the search:
     faults.py        its faults
     moments.py       operations during which they happen
