@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from liftbridge.broker.stream_state.kinds import KINDS, ErasureHistoryHandler, erased_since, known_pieces
 from liftbridge.core.metadata.erasures import EARLIER_OFFSET, WHOLE_KEY
 from liftbridge.core.metadata.model import ErasedOffsetList, PartitionRecord
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.stream_state.kinds import KINDS, ErasureHistoryHandler, erased_since, known_pieces
 
 
 async def exported(*erasures, known=b""):

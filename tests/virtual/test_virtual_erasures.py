@@ -14,8 +14,8 @@ from virtual_cluster.side_streams import start_mirror
 from virtual_cluster.steps import STREAM
 
 from liftbridge.admin.streams.erasure import DeadLetterErasure, KeyErasureReport, erase_key
-from liftbridge.broker.stream_state.kinds import ErasureHistoryHandler
 from liftbridge.client import Erasure, PendingErasure
+from liftbridge.stream_state.kinds import ErasureHistoryHandler
 
 CONTROLLER, LEADER, FOLLOWER = "s1", "s2", "s3"
 SECRET = b"ann@example.org"

@@ -1,4 +1,4 @@
-"""Backs up, restores and copies streams. `broker/stream_state` defines what a stream consists of.
+"""Backs up, restores and copies streams. `stream_state` defines what a stream consists of.
 
 `export.py` turns streams into the blocks of proto/backup.proto, and `plan.py` and `restore.py` turn blocks
 into streams. In between, blocks are kept in a file (`file_format.py`) or in object storage (`objects/`), or

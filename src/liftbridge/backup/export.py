@@ -27,11 +27,11 @@ import trio
 from liftbridge import client as lc
 from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
-from liftbridge.broker.stream_state.description import has_server_subject
-from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form, whole_appends
-from liftbridge.broker.stream_state.state import ExportedStream, export_stream, state_blocks
 from liftbridge.proto import backup_pb2, cluster_pb2
 from liftbridge.protocol.names import CURSORS_STREAM, DEAD_LETTER_SUFFIX
+from liftbridge.stream_state.description import has_server_subject
+from liftbridge.stream_state.messages import checksum_of, offset_of, stored_form, whole_appends
+from liftbridge.stream_state.state import ExportedStream, export_stream, state_blocks
 
 BLOCK_BYTES = 1 << 20
 # After this long without a message, the export checks that the stream was not deleted and recreated.

@@ -9,9 +9,9 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
-from liftbridge.broker.stream_state.messages import decode_stored, offset_of
 from liftbridge.proto import backup_pb2, cluster_pb2
 from liftbridge.protocol.coverage import Cause, Inventory, MissingOffsets, TimeMark, marks_of_message
+from liftbridge.stream_state.messages import decode_stored, offset_of
 
 
 def recorded_inventories(stream: backup_pb2.Stream) -> dict[int, Inventory]:

@@ -19,17 +19,6 @@ from datetime import timedelta
 from liftbridge import client as lc
 from liftbridge.backup.export import is_unfinished
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
-from liftbridge.broker.stream_state.description import (
-    carried_settings,
-    definition_of,
-    has_server_subject,
-    inherited,
-    settings_in_effect,
-    subjects_of,
-    with_settings,
-)
-from liftbridge.broker.stream_state.kinds import kind_of
-from liftbridge.broker.stream_state.state import ExportedStream, items_in
 from liftbridge.client._streams.stream_subjects import put_subjects
 from liftbridge.core.metadata.model import StreamSettings, settings_of_request
 from liftbridge.core.metadata.stream_subjects import check_subjects
@@ -39,6 +28,17 @@ from liftbridge.protocol.coverage import Period
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.stream_settings import FIELDS, REPLICATED
+from liftbridge.stream_state.description import (
+    carried_settings,
+    definition_of,
+    has_server_subject,
+    inherited,
+    settings_in_effect,
+    subjects_of,
+    with_settings,
+)
+from liftbridge.stream_state.kinds import kind_of
+from liftbridge.stream_state.state import ExportedStream, items_in
 
 NextBlock = Callable[[], Awaitable[backup_pb2.Block]]
 

@@ -20,13 +20,13 @@ from contextlib import AsyncExitStack, aclosing
 from liftbridge import client as lc
 from liftbridge.backup.export import BLOCK_BYTES, Advance, StreamExporter
 from liftbridge.backup.reporting import BackupReporter
-from liftbridge.broker.stream_state.description import definition_of, settings_in_effect
-from liftbridge.broker.stream_state.messages import stored_form
-from liftbridge.broker.stream_state.state import ExportedStream
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.coverage import Cause
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.subjects import matches
+from liftbridge.stream_state.description import definition_of, settings_in_effect
+from liftbridge.stream_state.messages import stored_form
+from liftbridge.stream_state.state import ExportedStream
 from liftbridge.util.time_order import in_time_order
 
 # The blocks of all partitions are written when they have this size together.

@@ -33,8 +33,12 @@ from liftbridge.backup.plan import (
 )
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.selection import RestoreMessageFilter
-from liftbridge.broker.stream_state.kinds import PAGE_BYTES, kind_of
-from liftbridge.broker.stream_state.messages import (
+from liftbridge.client._streams.stream_subjects import several_subjects
+from liftbridge.proto import backup_pb2
+from liftbridge.proto.backup_pb2 import State
+from liftbridge.protocol.coverage import Cause, Period
+from liftbridge.stream_state.kinds import PAGE_BYTES, kind_of
+from liftbridge.stream_state.messages import (
     checksum_of,
     current_form,
     offset_of,
@@ -42,11 +46,7 @@ from liftbridge.broker.stream_state.messages import (
     whole_appends,
     without_append,
 )
-from liftbridge.broker.stream_state.state import ItemKey, by_key, changes, in_batches, limited
-from liftbridge.client._streams.stream_subjects import several_subjects
-from liftbridge.proto import backup_pb2
-from liftbridge.proto.backup_pb2 import State
-from liftbridge.protocol.coverage import Cause, Period
+from liftbridge.stream_state.state import ItemKey, by_key, changes, in_batches, limited
 from liftbridge.util.formatting import duration_text
 from liftbridge.util.printable import printable
 

@@ -18,11 +18,11 @@ import time
 from collections.abc import Sequence
 from itertools import takewhile
 
-from liftbridge.broker.stream_state.messages import expiry_of, offset_of
 from liftbridge.core.placeholders import placeholder_for
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.coverage import Period
 from liftbridge.protocol.names import DEAD_LETTER_HEADER
+from liftbridge.stream_state.messages import expiry_of, offset_of
 
 
 class RestoreMessageFilter:

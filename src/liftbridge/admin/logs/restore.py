@@ -1,7 +1,7 @@
 """Restores a stream from its log files (`liftbridge log restore`), through the import that backups use.
 
 The files are turned into the blocks of a backup. If the data directory around them has metadata, those are
-all that a stream consists of (`broker/stream_state`). Otherwise they are the messages, and what these show of
+all that a stream consists of (`stream_state`). Otherwise they are the messages, and what these show of
 the stream: its subject, its partitions, and whether it is encrypted or keyed.
 
 A stream that is in use cannot get the old offsets, so the messages are published to it instead.
@@ -33,9 +33,6 @@ from liftbridge.broker.datadir.manifest import promise_of
 from liftbridge.broker.datadir.revision import server_id_in
 from liftbridge.broker.metadata.journal import JournalError
 from liftbridge.broker.metadata.stored_state import read_stored_state
-from liftbridge.broker.stream_state.description import definition_of, describe, subjects_of
-from liftbridge.broker.stream_state.messages import stored_form
-from liftbridge.broker.stream_state.state import export_stream, read_page, state_blocks
 from liftbridge.core.metadata.erasures import erased_keys
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.state import ClusterState
@@ -44,6 +41,9 @@ from liftbridge.log.layout import HAS_LINK
 from liftbridge.proto import api_pb2
 from liftbridge.proto.backup_pb2 import Block, Gap, State, Stream
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER
+from liftbridge.stream_state.description import definition_of, describe, subjects_of
+from liftbridge.stream_state.messages import stored_form
+from liftbridge.stream_state.state import export_stream, read_page, state_blocks
 
 
 class LogRestorer:

@@ -34,11 +34,11 @@ from liftbridge.backup.file_format import BackupFileError
 from liftbridge.backup.objects.manifest import BackupManifest, decode_messages, numbers, summary
 from liftbridge.backup.objects.prefetch import prefetched
 from liftbridge.backup.objects.store import ObjectMissingError, ObjectStore
-from liftbridge.broker.stream_state.kinds import erased_since
-from liftbridge.broker.stream_state.messages import offset_of
 from liftbridge.core.metadata.erasures import ERASED_KEY, INHERITED, WHOLE_KEY, keys_at
 from liftbridge.core.offset_ranges import OffsetRanges, joined, without
 from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.stream_state.kinds import erased_since
+from liftbridge.stream_state.messages import offset_of
 
 _PREFETCHED_MANIFESTS = 3
 _ENTRIES_PER_BLOCK = 100_000

@@ -42,14 +42,14 @@ from liftbridge.backup.objects.manifest import (
 )
 from liftbridge.backup.objects.store import ListedObject, ObjectStore
 from liftbridge.backup.reporting import BackupReporter
-from liftbridge.broker.stream_state.messages import (
+from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.stream_state.messages import (
     checksum_of,
     decode_stored,
     expiry_of,
     offset_of,
     stored_form,
 )
-from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.util.formatting import counted
 
 OBJECT_BYTES = 16 << 20

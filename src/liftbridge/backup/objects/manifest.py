@@ -27,8 +27,8 @@ from dataclasses import dataclass, field
 
 from liftbridge.backup.file_format import BackupFileError, BackupWriter, read_blocks
 from liftbridge.backup.objects.store import ObjectStore
-from liftbridge.broker.stream_state.messages import checksum_of
 from liftbridge.proto import backup_pb2
+from liftbridge.stream_state.messages import checksum_of
 
 MANIFESTS = "backups"
 DATA = "data"

@@ -47,11 +47,11 @@ from liftbridge.backup.objects.store import (
     StorageAddress,
 )
 from liftbridge.backup.reporting import BackupError, BackupFailureKind
-from liftbridge.broker.stream_state.messages import checksum_of, offset_of
 from liftbridge.core.metadata.erasures import KEPT
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.coverage import Inventory, Period, UncoveredPeriod, find_uncovered
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
+from liftbridge.stream_state.messages import checksum_of, offset_of
 from liftbridge.util.formatting import time_as_text
 
 PREFETCHED_OBJECTS = 3

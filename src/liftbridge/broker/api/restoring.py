@@ -45,16 +45,6 @@ from liftbridge.broker.partitions.reading.availability import led_elsewhere_erro
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.broker.stream_state.description import (
-    carried_settings,
-    definition_of,
-    describe,
-    moved_subject,
-    subjects_of,
-    with_settings,
-)
-from liftbridge.broker.stream_state.kinds import KINDS, ConsumerStateStoreSet, without_ordered_queues
-from liftbridge.broker.stream_state.state import import_state, read_page
 from liftbridge.core.metadata.features import STREAM_STATE_LEVEL, check_usable
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import (
@@ -73,6 +63,16 @@ from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
+from liftbridge.stream_state.description import (
+    carried_settings,
+    definition_of,
+    describe,
+    moved_subject,
+    subjects_of,
+    with_settings,
+)
+from liftbridge.stream_state.kinds import KINDS, ConsumerStateStoreSet, without_ordered_queues
+from liftbridge.stream_state.state import import_state, read_page
 
 # How long the creation of a stream waits for the leaders.
 LEADER_TIMEOUT = 10.0

@@ -1,4 +1,4 @@
-"""Gives `broker/stream_state` access to the cursors, queues and erasures of this cluster.
+"""Gives `liftbridge.stream_state` access to the cursors, queues and erasures of this cluster.
 
 Tests: tests/cli/transfer/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
 """
@@ -12,13 +12,13 @@ from liftbridge.broker.internal_streams.cursor_listing import PAGE_SIZE, Cluster
 from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
 from liftbridge.broker.queues.store import QueueStateStore
-from liftbridge.broker.stream_state.kinds import UnreadableStateError
 from liftbridge.core.metadata.features import QUEUES_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import internal_pb2, positions_pb2, queue_state_pb2
+from liftbridge.stream_state.kinds import UnreadableStateError
 
 # The timeout for listing queues. It is shorter than a client's timeout, so the client sees our error.
 LIST_TIMEOUT = 4.0
@@ -26,7 +26,7 @@ LIST_TIMEOUT = 4.0
 
 class ClusterStateStores:
     """The server's implementation of the `ConsumerStateStoreSet` protocol in
-    `broker/stream_state/kinds.py`."""
+    `stream_state/kinds.py`."""
 
     def __init__(
         self,

@@ -41,7 +41,6 @@ from liftbridge.broker.mirrors.sources import (
 )
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter, report
 from liftbridge.broker.partition_health import PartitionProblemCause
-from liftbridge.broker.stream_state.messages import decode_stored
 from liftbridge.client.errors import DeadlineExceededError, RpcError, UnavailableError
 from liftbridge.client.lowlevel import GrpcClientCall, GrpcClientConnection
 from liftbridge.core.metadata.model import MirrorDivergenceResult
@@ -54,6 +53,7 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GAPS_HEADER
 from liftbridge.protocol.reader_state import STATE_HEADER, ReaderState
 from liftbridge.protocol.reasons import Reason
+from liftbridge.stream_state.messages import decode_stored
 from liftbridge.util.backoff import ExponentialBackoff
 
 FIRST_BACKOFF = 0.05

@@ -24,15 +24,6 @@ from liftbridge.broker.mirrors.errors import MirrorError, source_error
 from liftbridge.broker.mirrors.sources import OPTIONS, MirrorSourceRegistry, MirrorSourceStreamClient
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.replicas import ReplicaManager
-from liftbridge.broker.stream_state.description import (
-    carried_settings,
-    definition_of,
-    has_server_subject,
-    inherited,
-    moved_subject,
-    subjects_of,
-)
-from liftbridge.broker.stream_state.state import ExportedStream, export_stream
 from liftbridge.client import Client
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.core.metadata.features import STREAM_STATE_LEVEL
@@ -57,6 +48,15 @@ from liftbridge.proto import backup_pb2, cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
+from liftbridge.stream_state.description import (
+    carried_settings,
+    definition_of,
+    has_server_subject,
+    inherited,
+    moved_subject,
+    subjects_of,
+)
+from liftbridge.stream_state.state import ExportedStream, export_stream
 
 OLDER_SOURCE = (
     "the source runs a version before 0.4, which exports no work queues and no erasures: after a promotion, "

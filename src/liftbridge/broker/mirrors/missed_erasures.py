@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 
 from liftbridge import client as lc
-from liftbridge.broker.stream_state.messages import offset_of
+from liftbridge.stream_state.messages import offset_of
 
 
 async def absent_ranges(

@@ -36,10 +36,10 @@ from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
-from liftbridge.broker.stream_state.kinds import ConsumerStateStoreSet
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
+from liftbridge.stream_state.kinds import ConsumerStateStoreSet
 from liftbridge.util.containment import retrying, run_contained
 from liftbridge.util.prometheus import MetricFamilies
 

@@ -28,7 +28,6 @@ from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError, source_error
 from liftbridge.broker.partition_health import PartitionProblemCause
-from liftbridge.broker.stream_state.state import ExportedStream, export_stream
 from liftbridge.client import Client, tls_context
 from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError
 from liftbridge.client.lowlevel import AuthTokenProvider, GrpcClientConnection, RpcRouter, open_router
@@ -38,6 +37,7 @@ from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
 from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.reasons import Reason
+from liftbridge.stream_state.state import ExportedStream, export_stream
 from liftbridge.util.file_watch import FileState, state_of
 
 # How often a mirror polls the source for its end offset.

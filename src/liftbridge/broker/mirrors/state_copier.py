@@ -1,6 +1,6 @@
 """Keeps everything but the messages of a mirror up to date: settings, consumer state and erasures.
 
-The leader of partition 0 polls the source for the same export that a backup reads (`broker/stream_state`),
+The leader of partition 0 polls the source for the same export that a backup reads (`liftbridge.stream_state`),
 and imports what has changed. It also creates the mirror of the dead-letter stream once the source has one.
 
 The time up to which consumer state has been copied advances with each poll, so it is kept in memory. It is
@@ -41,10 +41,6 @@ from liftbridge.broker.partition_health import (
     PartitionProblemCategory,
     PartitionProblemCause,
 )
-from liftbridge.broker.stream_state import state
-from liftbridge.broker.stream_state.description import definition_of, settings_in_effect, subjects_of
-from liftbridge.broker.stream_state.kinds import ConsumerStateStoreSet, erased_since, kind_of
-from liftbridge.broker.stream_state.state import ExportedStream, ItemKey
 from liftbridge.core.metadata.erasures import MAX_AT_ONCE
 from liftbridge.core.metadata.features import ERASURE_HISTORY_LEVEL, STREAM_STATE_LEVEL
 from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
@@ -55,6 +51,10 @@ from liftbridge.core.queues.stored import ORDER_LEVEL
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.stream_state import state
+from liftbridge.stream_state.description import definition_of, settings_in_effect, subjects_of
+from liftbridge.stream_state.kinds import ConsumerStateStoreSet, erased_since, kind_of
+from liftbridge.stream_state.state import ExportedStream, ItemKey
 
 POLL_INTERVAL = 2.0
 # The limit on polls per second for a whole server. With many mirrors, each one polls less often.

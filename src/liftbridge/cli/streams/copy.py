@@ -86,8 +86,8 @@ async def _copy(options: argparse.Namespace, source: lc.Client, output: CommandO
     # Imported late, since the other `stream` actions do not need these modules.
     from liftbridge.backup.copy import copy_stream
     from liftbridge.backup.plan import RestoreOptions
-    from liftbridge.broker.stream_state.state import stream_settings
     from liftbridge.cli.common.output import TerminalReporter
+    from liftbridge.stream_state.state import stream_settings
 
     choices = RestoreOptions(
         name=None if options.copy == options.name else options.copy,

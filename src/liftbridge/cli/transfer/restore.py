@@ -206,7 +206,7 @@ def _file_blocks(options: argparse.Namespace, report: _Report) -> Iterator[Itera
 def restore_choices(options: argparse.Namespace, **others: Any) -> RestoreOptions:
     """Return the options of a restore, from the flags of `add_overrides` and further attributes."""
     from liftbridge.backup.plan import RestoreOptions
-    from liftbridge.broker.stream_state.state import stream_settings
+    from liftbridge.stream_state.state import stream_settings
 
     settings = stream_settings(vars(options))
     consumers = not options.without_positions

@@ -26,11 +26,11 @@ from fuzz_targets.strict_protobuf import parse
 from liftbridge._log import BatchBuilder, GoServerLogParser, LogSegment, crc32c, read_frames_backwards
 from liftbridge.broker.partitions.appended_copies import _add as add_copy
 from liftbridge.broker.partitions.reading.decoding import messages_in
-from liftbridge.broker.stream_state.messages import decode_stored
 from liftbridge.log import layout
 from liftbridge.native import _wire as wire
 from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.protocol.names import ADDED_HEADERS
+from liftbridge.stream_state.messages import decode_stored
 
 INSTRUMENTED = ("fuzz_targets.encodings",)
 MAX_LENGTH = 512

@@ -19,7 +19,13 @@ from typing import TYPE_CHECKING
 import trio
 
 from liftbridge import client as lc
-from liftbridge.broker.stream_state.kinds import (
+from liftbridge.client import StreamCursor, StreamExport
+from liftbridge.client.lowlevel import requested
+from liftbridge.core.metadata.model import request_of_settings
+from liftbridge.proto import backup_pb2
+from liftbridge.proto.backup_pb2 import State
+from liftbridge.protocol.stream_settings import SETTINGS, StreamSettings
+from liftbridge.stream_state.kinds import (
     KINDS,
     PAGE_BYTES,
     ConsumerStateSource,
@@ -30,12 +36,6 @@ from liftbridge.broker.stream_state.kinds import (
     kind_of,
     known_pieces,
 )
-from liftbridge.client import StreamCursor, StreamExport
-from liftbridge.client.lowlevel import requested
-from liftbridge.core.metadata.model import request_of_settings
-from liftbridge.proto import backup_pb2
-from liftbridge.proto.backup_pb2 import State
-from liftbridge.protocol.stream_settings import SETTINGS, StreamSettings
 
 if TYPE_CHECKING:
     from liftbridge.core.metadata.model import StreamRecord
