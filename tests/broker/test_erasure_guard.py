@@ -10,23 +10,23 @@ import trio
 from liftbridge.broker.partitions.reading.erasure_guard import ErasureGuard
 from liftbridge.broker.requests import NoResponse
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
-from liftbridge.core.metadata.features import ERASURE_HISTORY_LEVEL as LEVEL
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.internal_pb2 import ErasureCount
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 
 @pytest.mark.parametrize(
     ("answer", "level", "election_ends", "delivers"),
     [
-        (ErasureCount(leads=True), LEVEL, 60, True),
-        (ErasureCount(leads=True, count=1), LEVEL, 60, False),
-        (ErasureCount(leads=False), LEVEL, 60, False),
-        (NoResponse("it is starting", declined=True), LEVEL, 60, False),
-        (NoResponse("it is too old", declined=True), LEVEL - 1, 60, True),
-        (NoResponse("it is silent", late=True), LEVEL - 1, 60, False),
-        (NoResponse("it is silent", late=True), LEVEL, 3.7, True),
+        (ErasureCount(leads=True), FeatureLevel.ERASURE_HISTORY, 60, True),
+        (ErasureCount(leads=True, count=1), FeatureLevel.ERASURE_HISTORY, 60, False),
+        (ErasureCount(leads=False), FeatureLevel.ERASURE_HISTORY, 60, False),
+        (NoResponse("it is starting", declined=True), FeatureLevel.ERASURE_HISTORY, 60, False),
+        (NoResponse("it is too old", declined=True), FeatureLevel.ERASURE_HISTORY - 1, 60, True),
+        (NoResponse("it is silent", late=True), FeatureLevel.ERASURE_HISTORY - 1, 60, False),
+        (NoResponse("it is silent", late=True), FeatureLevel.ERASURE_HISTORY, 3.7, True),
     ],
 )
 async def test_proofs_of_a_follower(autojump_clock, answer, level, election_ends, delivers):

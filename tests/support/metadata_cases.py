@@ -20,7 +20,6 @@ from liftbridge.core.metadata.broker_operations import (
     UnregisterBrokerOperation,
     WithdrawReplicasOperation,
 )
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DeletionAgreement, DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.nats_gaps import Gap, GapRecord
 from liftbridge.core.metadata.operations import (
@@ -62,6 +61,7 @@ from liftbridge.core.metadata.stream_operations import (
     PurgeStreamOperation,
     SkipMessageOperation,
 )
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.stream_settings import FIELDS
 from liftbridge.util.quantities import INT64_MAX
@@ -291,7 +291,7 @@ of_replicas = (
     )
 )
 balances = st.builds(RebalanceOperation, st.booleans())
-finishes = st.builds(FinishUpgradeOperation, st.just(FEATURE_LEVEL))
+finishes = st.builds(FinishUpgradeOperation, st.just(FeatureLevel.CURRENT))
 consumers = st.sampled_from(("c1", "c2"))
 of_members = st.builds(
     JoinGroupOperation,

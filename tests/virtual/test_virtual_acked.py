@@ -28,7 +28,7 @@ from virtual_cluster.world import world
 
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.client import AckPolicy, LiftbridgeError, Move, RpcError
-from liftbridge.core.metadata.features import FEATURE_LEVEL, IMPAIRMENTS_LEVEL
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 # Each connection of the leader carries half of what is published.
 BYTES_PER_SECOND = 100_000
@@ -109,9 +109,9 @@ class Run:
         self.acked = {}
         self.is_publishing = True
 
-    async def start(self, role="other", level=FEATURE_LEVEL, policy="always", size=3, **stream):
+    async def start(self, role="other", level=FeatureLevel.CURRENT, policy="always", size=3, **stream):
         settings = {"streams.sync.policy": policy}
-        if level < FEATURE_LEVEL:
+        if level < FeatureLevel.CURRENT:
             create_unfinished_upgrade(self.cluster.machine("s1").disk.directory, "s1", level)
         await self.cluster.form(settings, size=size)
         self.leader = await prepare(self.cluster, role, **stream)
@@ -233,7 +233,9 @@ async def test_leader_whose_log_is_opened_again_does_not_ack_ahead_of_its_withdr
 @pytest.mark.parametrize("releases_ago", ["1", "2"])
 @scenario
 async def test_impaired_leader_hands_over_during_an_upgrade(cluster, releases_ago):
-    lost = await replace_congested_leader(cluster, "nats-refused", level=FEATURE_LEVEL - int(releases_ago))
+    lost = await replace_congested_leader(
+        cluster, "nats-refused", level=FeatureLevel.CURRENT - int(releases_ago)
+    )
     assert not lost, f"{len(lost)} acked messages are lost"
 
 
@@ -241,7 +243,7 @@ async def test_impaired_leader_hands_over_during_an_upgrade(cluster, releases_ag
 async def test_pause_during_an_upgrade_does_not_let_the_registration_replace_the_leader(cluster):
     """The publisher resumes the partition while the registration is on its way."""
     run = Run(cluster)
-    await run.start(level=IMPAIRMENTS_LEVEL)
+    await run.start(level=FeatureLevel.IMPAIRMENTS)
     await run.cause("slow-network", run.leader)
     await wait_line("failing over to other servers")
     async with cluster.client(*run.others) as client:
@@ -267,7 +269,7 @@ async def test_random_causes(cluster):
     run = Run(cluster)
     await run.start(
         choices.choice(("controller", "other")),
-        FEATURE_LEVEL - choices.choice((0, 0, 0, 1, 2)),
+        FeatureLevel.CURRENT - choices.choice((0, 0, 0, 1, 2)),
         choices.choice(("always", "always", "interval")),
         min_isr=choices.choice((1, 2, 2, 3)),
     )

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextlib import AsyncExitStack
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -12,8 +13,8 @@ from virtual_cluster.servers import form_quiet
 from virtual_cluster.steps import STREAM, move
 
 from liftbridge.broker.publishing import supervisor
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.protocol import http2
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.grpc_compression import CODECS
 
 VALUES = [b'{"number": %d, "text": "%s"}' % (number, b"the same words " * 20) for number in range(2000)]
@@ -50,14 +51,15 @@ async def publish_through(server):
 
 @pytest.mark.parametrize(
     ("compression", "needed_level", "is_compressed"),
-    [("zstd", 0, True), ("lz4", 0, True), ("none", 0, False), ("zstd", FEATURE_LEVEL + 1, False)],
+    [("zstd", 0, True), ("lz4", 0, True), ("none", 0, False), ("zstd", FeatureLevel.CURRENT + 1, False)],
 )
 @scenario
 async def test_forwarded_batches_of_compressed_streams_are_compressed(
     cluster, compression, needed_level, is_compressed
 ):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(supervisor, "COMPRESSED_FRAMES_LEVEL", needed_level)
+        levels = {**FeatureLevel.__members__, "COMPRESSED_FRAMES": needed_level}
+        patch.setattr(supervisor, "FeatureLevel", SimpleNamespace(**levels))
         received = await prepare(cluster, compression=compression)
         await publish_through("s3")
     assert received["s2"] < SIZE / 5 if is_compressed else received["s2"] > SIZE

@@ -10,7 +10,7 @@ from virtual_cluster.steps import FREQUENT_SNAPSHOTS, prepare, take_snapshot
 
 from liftbridge.broker.datadir.format_version import FORMAT_FILE, read_format_version
 from liftbridge.client import StatusCode
-from liftbridge.core.metadata.features import FEATURE_LEVEL
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 
 @pytest.mark.parametrize("learns_from", ["request", "journal", "snapshot"])
@@ -37,8 +37,8 @@ async def test_format_version_is_stored_beside_the_event_loop_and_before_its_lev
         with calls.refused(StatusCode.FAILED_PRECONDITION, "s3 does not answer"):
             await calls.rpc("s1", "FinishUpgrade")
     await trio.sleep(4)
-    assert read_format_version(cluster.directories["s3"]) < FEATURE_LEVEL
+    assert read_format_version(cluster.directories["s3"]) < FeatureLevel.CURRENT
     assert learns_from == "request" or not await is_finished()
     cluster.disks["s3"].repair()
     await calls.poll(is_finished)
-    await calls.poll_for(FEATURE_LEVEL, lambda: read_format_version(cluster.directories["s3"]))
+    await calls.poll_for(FeatureLevel.CURRENT, lambda: read_format_version(cluster.directories["s3"]))

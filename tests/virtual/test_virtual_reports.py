@@ -17,8 +17,8 @@ from virtual_cluster.servers import choose_leader, form_quiet, log_of, start, wa
 from virtual_cluster.steps import STREAM
 
 from liftbridge.client import StatusCode
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.proto import api_pb2, cluster_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 
 def warnings(name, text):
@@ -38,7 +38,7 @@ async def test_status_lists_servers_and_problems(cluster):
         assert {(broker.replicas, broker.leaders) for broker in found.brokers} == {(4, 2)}
         assert [broker.id for broker in found.brokers if broker.controller] == [found.controller]
         assert all(broker.votes and broker.feature_level for broker in found.brokers)
-        assert (found.partitions, found.feature_level) == (6, FEATURE_LEVEL)
+        assert (found.partitions, found.feature_level) == (6, FeatureLevel.CURRENT)
         assert not found.troubled
     cluster.kill("s3")
     found = await poll(lambda: status("s2"), lambda found: found.offline)

@@ -14,8 +14,8 @@ from virtual_cluster.servers import form_quiet, log_of, start, stop, wait_log
 from liftbridge.admin.recovery import planned_recovery
 from liftbridge.cli.logs import log as log_command
 from liftbridge.client._tables.table import TableError
-from liftbridge.core.metadata.features import WRITE_AHEAD_LEVEL
 from liftbridge.log.write_ahead import IDLE_SECONDS
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.tables.directory import DataDirectorySource
 
 STREAMS = ("a", "b", "c")
@@ -181,7 +181,7 @@ async def test_replay_waits_for_a_failing_disk(cluster):
 
 @scenario
 async def test_file_is_not_used_until_the_upgrade_is_finished(cluster):
-    create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", WRITE_AHEAD_LEVEL - 1)
+    create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", FeatureLevel.WRITE_AHEAD - 1)
     path = await fill(cluster)
     assert not path.exists()
     await rpc("s1", "FinishUpgrade")

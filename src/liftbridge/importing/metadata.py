@@ -31,7 +31,6 @@ from liftbridge.broker.internal_streams.activity import POSITION_FILE
 from liftbridge.broker.internal_streams.creation import ACTIVITY_SETTINGS, CURSORS_SETTINGS
 from liftbridge.broker.metadata.initial_journal import create_journal_from
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.operations import (
     CreateStreamOperation,
@@ -46,6 +45,7 @@ from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
 from liftbridge.importing.errors import DataImportError
 from liftbridge.importing.streams import GoServerStreamCatalog
 from liftbridge.proto import original_pb2 as original
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.durable_files import replace_file
 
@@ -92,9 +92,9 @@ def _operations(
     for node_id, other in enumerate(sorted(_others(replicas, own)), 1):
         incarnation = uuid.uuid5(cluster_id, f"server {other}")
         yield RegisterBrokerOperation(
-            other, incarnation, feature_level=FEATURE_LEVEL, ended=ShutdownKind.LOST, node_id=node_id
+            other, incarnation, feature_level=FeatureLevel.CURRENT, ended=ShutdownKind.LOST, node_id=node_id
         )
-    yield FinishUpgradeOperation(FEATURE_LEVEL)
+    yield FinishUpgradeOperation(FeatureLevel.CURRENT)
     now = time.time_ns()
     for stream in streams.by_name.values():
         settings = _INTERNAL.get(stream.name) or _settings(stream.settings)

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.quantities import INT64_MAX, MINUTE, SECOND
 
 INT32_MAX = 2**31 - 1
@@ -52,7 +53,7 @@ class StreamSettingSpec(NamedTuple):
     zero: str = "no limit"
     words: Mapping[str, str] = {}  # the shared default is never modified
     shortest: int = 0
-    level: int = 0
+    level: FeatureLevel = FeatureLevel.BASE
     fixed: bool = False
     deletes: bool = False
 
@@ -118,7 +119,7 @@ class StreamSettings:
         "switch",
         "An empty value deletes its key",
         "delete a key when its newest message has an empty value",
-        level=2,
+        level=FeatureLevel.TOMBSTONES,
     )
     compact_max_goroutines: int | None = _setting("number", "Concurrent compactions", maximum=INT32_MAX)
     auto_pause_time_ms: int | None = _setting(
@@ -149,38 +150,38 @@ class StreamSettings:
         "for the header Nats-Msg-Id, such as 2m; 0s disables it",
         zero="never",
         shortest=SECOND,
-        level=4,
+        level=FeatureLevel.DEDUPLICATION,
     )
     nats_acks: bool | None = _setting(
         "switch",
         "Send JetStream-style acks to NATS publishers",
         "answer plain NATS messages that have a reply subject as JetStream does",
-        level=4,
+        level=FeatureLevel.NATS_ACKS,
     )
     nats_plain: bool | None = _setting(
         "switch",
         "Send plain messages to NATS subscribers",
         "send NATS subscribers the value and headers of what gRPC clients publish, instead of an envelope",
-        level=5,
+        level=FeatureLevel.NATS_SUBJECTS,
     )
     nats_copies: bool | None = _setting(
         "switch",
         "Copy messages of gRPC clients to NATS",
         "send NATS subscribers what gRPC clients publish to the stream; turning this off saves CPU time",
-        level=7,
+        level=FeatureLevel.NATS_COPIES,
     )
     nats_zero_suffix: bool | None = _setting(
         "switch",
         "Record <subject>.0 in partition 0",
         "with several partitions, record <subject>.0 in partition 0, as NATS's partition() mapping needs",
-        level=5,
+        level=FeatureLevel.NATS_SUBJECTS,
     )
     keyed: bool | None = _setting(
         "switch",
         "Keep each key in one partition, and index it",
         "keep each key in one partition and index it, for conditional appends and the history of a key; "
         "messages have no age limit unless one is given",
-        level=6,
+        level=FeatureLevel.KEYED_STREAMS,
     )
     key_from_subject: int | None = _setting(
         "number",
@@ -189,7 +190,7 @@ class StreamSettings:
         "such as 2 for devices.*; implies keyed",
         maximum=INT32_MAX,
         zero="none",
-        level=6,
+        level=FeatureLevel.KEYED_STREAMS,
         fixed=True,
     )
     encryption: bool | None = _setting("switch", "Encrypt on disk", "encrypt messages on disk", fixed=True)
@@ -211,7 +212,7 @@ class StreamSettings:
         "replicated keeps at least 3 replicas and a minimum ISR of 2, and makes every ack wait for the "
         "commit; standard leaves these choices to the other settings and to publishers",
         words={STANDARD: "as the replicas and publishers choose", REPLICATED: "at least three copies"},
-        level=10,
+        level=FeatureLevel.DURABILITY,
     )
 
     @property

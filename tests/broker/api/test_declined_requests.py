@@ -7,10 +7,10 @@ import trio
 
 from liftbridge.broker.api.server_health import HEALTH, ClusterHealthCollector
 from liftbridge.broker.requests import NoResponse
-from liftbridge.core.metadata.features import FEATURE_LEVEL
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 
-@pytest.mark.parametrize("level", range(FEATURE_LEVEL + 1))
+@pytest.mark.parametrize("level", range(FeatureLevel.CURRENT + 1))
 def test_starting_server_of_0_3_or_later_is_not_called_too_old(level):
     async def ask_all(*_):
         return {"b": NoResponse("no handler", declined=True)}

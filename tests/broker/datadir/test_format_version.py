@@ -8,7 +8,7 @@ from liftbridge import __version__
 from liftbridge.broker.datadir.format_version import BARRIER_FILE, store_format_version
 from liftbridge.broker.datadir.identity import DataDirectory, DataDirectoryError
 from liftbridge.broker.metadata.journal import MetadataJournal
-from liftbridge.core.metadata.features import FEATURE_LEVEL, first_release_with
+from liftbridge.protocol.feature_levels import FeatureLevel, first_release_with
 
 
 def version_of(path) -> int:
@@ -18,9 +18,9 @@ def version_of(path) -> int:
 
 
 def test_newer_format_is_refused_by_name_and_nothing_is_changed(tmp_path):
-    (tmp_path / "format").write_text(f"{FEATURE_LEVEL + 1}\n9.1.0\n")
+    (tmp_path / "format").write_text(f"{FeatureLevel.CURRENT + 1}\n9.1.0\n")
     with pytest.raises(
-        DataDirectoryError, match=rf"format version {FEATURE_LEVEL + 1} .*start liftbridge 9\.1\.0"
+        DataDirectoryError, match=rf"format version {FeatureLevel.CURRENT + 1} .*start liftbridge 9\.1\.0"
     ):
         DataDirectory.open(tmp_path)
     assert [each.name for each in tmp_path.iterdir()] == ["format"]
@@ -32,12 +32,12 @@ def test_damaged_files_are_written_again(tmp_path, content):
     for name in ("format", BARRIER_FILE):
         (tmp_path / name).write_bytes(content)
     assert version_of(tmp_path) == 0
-    store_format_version(tmp_path, FEATURE_LEVEL)
-    assert version_of(tmp_path) == FEATURE_LEVEL
+    store_format_version(tmp_path, FeatureLevel.CURRENT)
+    assert version_of(tmp_path) == FeatureLevel.CURRENT
     assert (tmp_path / BARRIER_FILE).read_bytes().startswith(b"LBSNAPSH")
     assert not MetadataJournal.exists(tmp_path / "metadata")
 
 
 def test_the_current_level_belongs_to_a_release():
-    release = first_release_with(FEATURE_LEVEL)
+    release = first_release_with(FeatureLevel.CURRENT)
     assert release and release.split(".")[:2] == __version__.split(".")[:2]

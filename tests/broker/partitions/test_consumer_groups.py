@@ -14,7 +14,6 @@ from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.groups.coordinators import CoordinatorElection
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.journal import JournalError, MetadataJournal
-from liftbridge.core.metadata.features import GROUPS_LEVEL
 from liftbridge.core.metadata.groups import MAX_MEMBERS
 from liftbridge.core.metadata.operations import (
     ChangeCoordinatorOperation,
@@ -25,6 +24,7 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -246,7 +246,7 @@ async def test_reported_coordinator_is_replaced_once(controller, groups, monkeyp
 
 @pytest.fixture
 def unfinished_upgrade(monkeypatch):
-    monkeypatch.setattr(ClusterState, "usable_level", GROUPS_LEVEL - 1)
+    monkeypatch.setattr(ClusterState, "usable_level", FeatureLevel.GROUPS - 1)
 
 
 async def test_other_operations_run_between_single_joins(controller, groups, unfinished_upgrade):

@@ -20,8 +20,8 @@ from servers import Servers, until
 
 from liftbridge import __version__
 from liftbridge.client import AckPolicy, RpcError, sync
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 pytestmark = pytest.mark.timeout(900)  # the released versions may have to be built first
 
@@ -307,6 +307,6 @@ def test_interrupted_finish_is_resumed(tmp_path):
     with started_with(tmp_path, "0.4.0") as (server, client):
         restart(server)
         client.cluster.hold_upgrade()
-        (server.data_dir / "format").write_text(f"{FEATURE_LEVEL}\n{__version__}\n")
+        (server.data_dir / "format").write_text(f"{FeatureLevel.CURRENT}\n{__version__}\n")
         restart(server)
         until(lambda: client.cluster.status().upgrade.finished)

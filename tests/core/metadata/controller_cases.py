@@ -17,12 +17,12 @@ from liftbridge.core.metadata.broker_operations import (
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.controller_decisions import ControllerDecisionMaker, HeartbeatResult
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.replica_operations import AlterIsrOperation, IsrChange
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 
 STREAM = uuid.UUID(int=1)
@@ -73,7 +73,7 @@ class Controlled:
 
     def register(self, name: str, ended: ShutdownKind = ShutdownKind.CLEAN) -> None:
         run = uuid.UUID(int=next(self._incarnations))
-        self.apply(RegisterBrokerOperation(name, run, feature_level=FEATURE_LEVEL, ended=ended))
+        self.apply(RegisterBrokerOperation(name, run, feature_level=FeatureLevel.CURRENT, ended=ended))
 
     def isr(self, *members: str, partition: int = 0, stream: str = "orders") -> None:
         found = self.state.partition(stream, partition)

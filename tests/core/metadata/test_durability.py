@@ -14,6 +14,7 @@ from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.removal import hindrance
 from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.core.metadata.validation import dead_letter_subject
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 
 
@@ -75,7 +76,7 @@ def test_client_gets_no_stream_that_cannot_have_its_copies(members):
 def test_no_operation_gives_a_replicated_stream_a_minimum_isr_of_one():
     cluster = Controlled()
     creation = create("new", 2, settings=StreamSettings(durability="replicated", min_isr=1))
-    assert level_of(creation) == durability.DURABILITY_LEVEL
+    assert level_of(creation) == FeatureLevel.DURABILITY
     assert cluster.apply(creation).guarantees.min_isr == 2
     assert edit(cluster, durability="replicated").guarantees.min_isr == 2
     assert edit(cluster, min_isr=1).guarantees.min_isr == 2  # checked before the stream became replicated

@@ -14,7 +14,7 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBrokerOperation,
     UnregisterBrokerOperation,
 )
-from liftbridge.core.metadata.features import FEATURE_LEVEL, level_of
+from liftbridge.core.metadata.features import level_of
 from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
 from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, MirrorRecord, MirrorSyncState, StreamSettings
 from liftbridge.core.metadata.operations import (
@@ -27,6 +27,7 @@ from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState, SnapshotError
 from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -120,9 +121,9 @@ def test_outdated_broker_cannot_register_after_use_of_a_new_feature():
 
 def test_snapshot_of_a_higher_feature_level_is_rejected():
     message = internal_pb2.ClusterSnapshot.FromString(cluster(a=1).snapshot())
-    message.feature_level = FEATURE_LEVEL + 1
+    message.feature_level = FeatureLevel.CURRENT + 1
     state = ClusterState()
-    with pytest.raises(SnapshotError, match=f"feature level {FEATURE_LEVEL + 1}"):
+    with pytest.raises(SnapshotError, match=f"feature level {FeatureLevel.CURRENT + 1}"):
         state.restore(message.SerializeToString())
     assert state.applied_index == 0
 
@@ -157,27 +158,27 @@ def upgrade(state: ClusterState, broker: str, level: int) -> None:
 @pytest.mark.parametrize("previous", [1, 3, 4])
 def test_only_the_level_of_the_previous_release_is_usable_until_the_upgrade_is_finished(previous):
     state = cluster(a=previous, b=previous)
-    finish = decode(FinishUpgradeOperation(FEATURE_LEVEL).encode())
-    upgrade(state, "a", FEATURE_LEVEL)
+    finish = decode(FinishUpgradeOperation(FeatureLevel.CURRENT).encode())
+    upgrade(state, "a", FeatureLevel.CURRENT)
     refuses(state, finish, "broker 'b' runs a version")
-    upgrade(state, "b", FEATURE_LEVEL)
+    upgrade(state, "b", FeatureLevel.CURRENT)
     upgraded = state.applied_index
-    upgrade(state, "a", FEATURE_LEVEL)  # a restart
+    upgrade(state, "a", FeatureLevel.CURRENT)  # a restart
     for each in (copy_of(state), state):
         assert (each.usable_level, each.upgraded_index, each.in_effect(1)) == (previous, upgraded, False)
         assert each.permits(JoinGroupOperation("g", "c", ("s",), "a", "instance")) is (previous == 4)
         apply(each, finish)
-        assert each.in_effect(FEATURE_LEVEL) and each.usable_level == FEATURE_LEVEL
+        assert each.in_effect(FeatureLevel.CURRENT) and each.usable_level == FeatureLevel.CURRENT
         refuses(
             each, RegisterBrokerOperation("b", uuid.uuid4(), feature_level=previous), "uses feature level"
         )
 
 
-@pytest.mark.parametrize("first", [5, FEATURE_LEVEL])
+@pytest.mark.parametrize("first", [5, FeatureLevel.CURRENT])
 def test_cluster_that_began_at_level_5_stays_there_whichever_server_registers_first(first):
     state = ClusterState()
     apply(state, FinishUpgradeOperation(5))
-    for broker, level in ("a", first), ("b", 5), ("a", FEATURE_LEVEL), ("b", FEATURE_LEVEL):
+    for broker, level in ("a", first), ("b", 5), ("a", FeatureLevel.CURRENT), ("b", FeatureLevel.CURRENT):
         upgrade(state, broker, level)
         assert state.usable_level == 5
     assert state.upgraded_index == state.applied_index
@@ -199,13 +200,13 @@ def test_keyed_setting_needs_its_level_in_every_operation_that_carries_it():
 
 def test_upgrade_after_a_rollback_is_a_new_one():
     state = cluster(a=3)
-    for level in (FEATURE_LEVEL, 3, FEATURE_LEVEL):
+    for level in (FeatureLevel.CURRENT, 3, FeatureLevel.CURRENT):
         upgrade(state, "a", level)
     assert (state.usable_level, state.upgraded_index) == (3, state.applied_index)
 
 
 def test_removal_of_the_last_old_broker_does_not_finish_the_upgrade():
     state = cluster(a=3, b=3)
-    upgrade(state, "a", FEATURE_LEVEL)
+    upgrade(state, "a", FeatureLevel.CURRENT)
     apply(state, UnregisterBrokerOperation("b", state.brokers["b"].epoch))
     assert (state.usable_level, state.upgraded_index) == (3, state.applied_index)

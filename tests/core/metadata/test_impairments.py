@@ -13,7 +13,6 @@ from liftbridge.core.metadata.broker_operations import (
     RegisterBrokerOperation,
     UnfenceBrokerOperation,
 )
-from liftbridge.core.metadata.features import FEATURE_LEVEL, IMPAIRED_TRANSFER_LEVEL, IMPAIRMENTS_LEVEL
 from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.impairments import can_leave_an_isr, could_be_replaced, is_needed
 from liftbridge.core.metadata.model import DurabilitySettings
@@ -21,6 +20,7 @@ from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.replica_operations import AlterIsrOperation, ChangeLeadersOperation, IsrChange
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 NONE, NO_NATS, SLOW_NETWORK, SLOW_DISK, CANNOT_STORE = Impairment
 
@@ -28,7 +28,7 @@ NONE, NO_NATS, SLOW_NETWORK, SLOW_DISK, CANNOT_STORE = Impairment
 class Cluster:
     """A stream with a replica on each broker, all of whose partitions are led by a."""
 
-    def __init__(self, brokers="abc", *, partitions=1, min_isr=2, synced=True, level=FEATURE_LEVEL):
+    def __init__(self, brokers="abc", *, partitions=1, min_isr=2, synced=True, level=FeatureLevel.CURRENT):
         self.level = level
         self.state = ClusterState()
         for name in brokers:
@@ -98,10 +98,10 @@ class Cluster:
         ("a", {"min_isr": 1}, CANNOT_STORE, ("a", "a")),
         ("abc", {"synced": False}, SLOW_DISK, ("a", "abc")),
         ("abc", {"synced": False}, SLOW_NETWORK, ("b", "bc")),
-        ("abc", {"level": IMPAIRMENTS_LEVEL - 1}, CANNOT_STORE, ("a", "abc")),
+        ("abc", {"level": FeatureLevel.IMPAIRMENTS - 1}, CANNOT_STORE, ("a", "abc")),
     ],
 )
-@pytest.mark.parametrize("level", [IMPAIRMENTS_LEVEL, IMPAIRED_TRANSFER_LEVEL])
+@pytest.mark.parametrize("level", [FeatureLevel.IMPAIRMENTS, FeatureLevel.IMPAIRED_TRANSFER])
 def test_impaired_leader_gives_up_what_it_may(brokers, settings, impairment, roles, level):
     cluster = Cluster(brokers, **{"level": level} | settings)
     cluster.step_aside("a", impairment)
@@ -115,7 +115,7 @@ def test_registration_takes_no_leadership_that_was_not_foreseen(impairment):
     cluster.register("a", impairment)
     assert cluster.roles == ("a", "abc")
     for synced in (False, True):
-        older = Cluster(level=IMPAIRMENTS_LEVEL, synced=synced)
+        older = Cluster(level=FeatureLevel.IMPAIRMENTS, synced=synced)
         assert [could_be_replaced(name, older.state.streams.values()) for name in "ab"] == [True, False]
         older.register("b", impairment)
         assert older.partition.leader == "a"
@@ -130,7 +130,7 @@ def test_transfers_spread_the_leaders_and_take_the_broker_out_of_their_isrs():
 
 
 def test_registration_of_an_earlier_release_changes_all_partitions_and_spreads_their_leaders():
-    cluster = Cluster(partitions=100, level=IMPAIRMENTS_LEVEL)
+    cluster = Cluster(partitions=100, level=FeatureLevel.IMPAIRMENTS)
     outcome = cluster.register("a", SLOW_DISK)
     assert [each.partition.isr for each in outcome.results] == [("b", "c")] * 100
     assert [cluster.state.load(name).leaders for name in "abc"] == [0, 50, 50]

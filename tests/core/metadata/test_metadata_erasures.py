@@ -21,9 +21,10 @@ from liftbridge.core.metadata.erasures import (
     has_room_for_keys,
     revision,
 )
-from liftbridge.core.metadata.features import ERASED_IDS_LEVEL, ERASURE_HISTORY_LEVEL, level_of
+from liftbridge.core.metadata.features import ERASED_IDS_LEVEL, level_of
 from liftbridge.core.metadata.model import ErasedOffsetList
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation, GiveUpOffsetsOperation
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -97,7 +98,7 @@ def erase_with_history(state, offsets=(), confirmed=0, **fields):
     operation = EraseMessagesOperation(
         "orders", STREAM, 1, tuple(offsets), epoch, confirmed, ("a", "b"), keeps_earlier=True, **fields
     )
-    assert level_of(operation) == ERASURE_HISTORY_LEVEL
+    assert level_of(operation) == FeatureLevel.ERASURE_HISTORY
     apply(state, operation)
     assert copy_of(state).streams == state.streams
     return state.partition("orders", 1).erasures

@@ -22,7 +22,6 @@ from liftbridge.core.metadata.broker_operations import (
 )
 from liftbridge.core.metadata.brokers import REMOVED_KEPT, BrokerState
 from liftbridge.core.metadata.elections import most_complete_replica
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings
 from liftbridge.core.metadata.pending_work import LeaderChangeBacklog
 from liftbridge.core.metadata.placement import ReplicaPlacement
@@ -37,6 +36,7 @@ from liftbridge.core.metadata.replica_operations import (
 )
 from liftbridge.core.metadata.replicas import PartitionChangeRefusal, preferred_leaders
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -68,7 +68,7 @@ class Cluster:
     def epoch(self, name):
         return self.state.brokers[name].epoch
 
-    def register(self, name, ended=ShutdownKind.CLEAN, feature_level=FEATURE_LEVEL, **changes):
+    def register(self, name, ended=ShutdownKind.CLEAN, feature_level=FeatureLevel.CURRENT, **changes):
         run = uuid.UUID(int=1000 + self.index)
         return self.apply(
             RegisterBrokerOperation(name, run, feature_level=feature_level, ended=ended, **changes)
@@ -484,7 +484,9 @@ def test_removed_broker_that_begins_anew_returns_without_its_marks():
     cluster.apply(SetMaintenanceFlagOperation("d", BrokerMaintenanceFlag.REMOVED))
     cluster.apply(UnregisterBrokerOperation("d", cluster.epoch("d")))
     cluster.apply(
-        RegisterBrokerOperation("d", uuid.uuid4(), feature_level=FEATURE_LEVEL, node_id=7, returns=True)
+        RegisterBrokerOperation(
+            "d", uuid.uuid4(), feature_level=FeatureLevel.CURRENT, node_id=7, returns=True
+        )
     )
     record = cluster.state.brokers["d"]
     assert (record.state, record.node_id, record.marked) == (BrokerState.FENCED, 7, False)

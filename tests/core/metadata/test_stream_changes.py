@@ -15,7 +15,6 @@ from liftbridge.core.metadata.broker_operations import (
     ShutdownKind,
     UnfenceBrokerOperation,
 )
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.replica_operations import AlterIsrOperation, IsrChange
@@ -25,6 +24,7 @@ from liftbridge.core.metadata.stream_operations import (
     PartitionPurgePoint,
     PurgeStreamOperation,
 )
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -88,14 +88,14 @@ def test_a_purge_only_moves_forward():
 def test_purge_is_refused_after_an_unclean_leader_change():
     """The only in-sync replica lost its disk, so its new messages may reuse offsets."""
     state = ClusterState()
-    apply(state, RegisterBrokerOperation("a", uuid.UUID(int=0), feature_level=FEATURE_LEVEL))
+    apply(state, RegisterBrokerOperation("a", uuid.UUID(int=0), feature_level=FeatureLevel.CURRENT))
     apply(state, UnfenceBrokerOperation("a", state.brokers["a"].epoch))
     apply(state, create(partitions=(ReplicaPlacement(("a",), "a"),)))
     asked = state.streams["orders"].partitions[0].leader_epoch
     apply(
         state,
         RegisterBrokerOperation(
-            "a", uuid.UUID(int=9), feature_level=FEATURE_LEVEL, ended=ShutdownKind.UNCLEAN
+            "a", uuid.UUID(int=9), feature_level=FeatureLevel.CURRENT, ended=ShutdownKind.UNCLEAN
         ),
     )
     apply(state, UnfenceBrokerOperation("a", state.brokers["a"].epoch))

@@ -20,7 +20,7 @@ from liftbridge.core.metadata.broker_operations import (
     SetMaintenanceFlagOperation,
     UnfenceBrokerOperation,
 )
-from liftbridge.core.metadata.features import FEATURE_LEVEL, TOPOLOGY_LEVEL
+from liftbridge.core.metadata.features import TOPOLOGY_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings
 from liftbridge.core.metadata.moves import (
     PlannedReplicaMove,
@@ -34,6 +34,7 @@ from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement, pla
 from liftbridge.core.metadata.placement_risks import placement_risks
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.topology import Topology
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 
 SIX = "a1 a2 b1 b2 c1 c2"
@@ -42,7 +43,7 @@ SIX = "a1 a2 b1 b2 c1 c2"
 class Cluster:
     """Brokers whose names are their zone (`-` for none), their machine in it, and anything else."""
 
-    def __init__(self, names: str, unfit: str = "", level: int = FEATURE_LEVEL) -> None:
+    def __init__(self, names: str, unfit: str = "", level: int = FeatureLevel.CURRENT) -> None:
         self.state = ClusterState()
         self.apply(FinishUpgradeOperation(level))
         for name in names.split():
@@ -53,7 +54,7 @@ class Cluster:
         return self.state.apply(self.state.applied_index + 1, operation)
 
     def register(self, name: str, **changes) -> None:
-        fields = {"zone": name[0].strip("-"), "machine": name[:2], "feature_level": FEATURE_LEVEL}
+        fields = {"zone": name[0].strip("-"), "machine": name[:2], "feature_level": FeatureLevel.CURRENT}
         self.apply(RegisterBrokerOperation(name, uuid.uuid5(uuid.NAMESPACE_DNS, name), **fields | changes))
 
     def fence(self, name: str) -> None:

@@ -34,7 +34,6 @@ from liftbridge.core.metadata.broker_operations import (
 )
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.elections import is_recoverable, most_complete_replica
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord, StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation, Operation
 from liftbridge.core.metadata.placement import ReplicaPlacement
@@ -60,6 +59,7 @@ from liftbridge.core.replication.follower import (
 from liftbridge.core.replication.isr import UnknownProposalOutcome
 from liftbridge.core.replication.leader import LeaderStateMachine
 from liftbridge.core.replication.messages import FenceReason, FetchFencedResponse, FetchPosition
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 BROKERS = ("a", "b", "c")
 STREAM = uuid.UUID(int=1)
@@ -162,7 +162,9 @@ class World:
         """Start a broker. It registers and is fenced."""
         node = self.nodes[name]
         run = uuid.UUID(int=next(self._incarnations))
-        changed = self.apply(RegisterBrokerOperation(name, run, feature_level=FEATURE_LEVEL, ended=ended))
+        changed = self.apply(
+            RegisterBrokerOperation(name, run, feature_level=FeatureLevel.CURRENT, ended=ended)
+        )
         node.epoch = changed.broker.epoch
         node.sessions = sessions_of(node.epoch)
         node.up = True

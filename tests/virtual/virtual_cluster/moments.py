@@ -19,10 +19,10 @@ from chaos.progress import CLIENT_SECONDS
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.metadata.journal import MetadataJournal
 from liftbridge.client import AckPolicy, Client, LiftbridgeError, Move
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.core.raft import EntryKind, RaftLogEntry, RaftMembership, encode_members
 from liftbridge.log.segment_swap import CLEANED_SUFFIX
+from liftbridge.protocol.feature_levels import FeatureLevel
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.disk import LOGS
 from virtual_cluster.steps import STREAM, until, within
@@ -33,7 +33,7 @@ SHORT_SYNC = 0.004  # lets a fault hit between two syncs of one job
 JOURNAL_LAG = 0.2
 
 
-def create_unfinished_upgrade(directory: Path, name: str, level: int = FEATURE_LEVEL - 1) -> None:
+def create_unfinished_upgrade(directory: Path, name: str, level: int = FeatureLevel.CURRENT - 1) -> None:
     """Create the first server of a cluster as an upgrade from `level` leaves it, before it is finished."""
     data, members = DataDirectory.open(directory, name), RaftMembership(voters=frozenset({1}))
     cluster_id, entries = uuid.uuid4(), [RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(members))]

@@ -23,7 +23,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import metadata_problem
 from liftbridge.broker.partitions.removal import COPY_KEPT
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
-from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, first_release_with, replicates_paused
+from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, replicates_paused
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.partition_problems import PartitionProblem, with_problems
 from liftbridge.core.metadata.placement_risks import durability_risks, placement_risks
@@ -31,6 +31,7 @@ from liftbridge.core.metadata.removal import hindrance
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.error_texts import peer_in_text
+from liftbridge.protocol.feature_levels import first_release_with
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import SILENT_CAUSE
 

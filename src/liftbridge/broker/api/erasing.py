@@ -59,18 +59,14 @@ from liftbridge.core.metadata.erasures import (
     keys_at,
     unrecorded_keys,
 )
-from liftbridge.core.metadata.features import (
-    DELETIONS_LEVEL,
-    ERASED_IDS_LEVEL,
-    ERASURE_HISTORY_LEVEL,
-    check_level,
-)
+from liftbridge.core.metadata.features import DELETIONS_LEVEL, ERASED_IDS_LEVEL, check_level
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.pausing import named_partition
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
 from liftbridge.core.metadata.validation import check_purge_stream
 from liftbridge.net.rpc import CallContext
 from liftbridge.proto import cluster_pb2, internal_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
@@ -183,7 +179,7 @@ class EraseHandler:
             for broker in state.brokers.values()
             if broker.id not in metadata.replicas
             and state.registry.alive(broker.id)
-            and broker.feature_level >= ERASURE_HISTORY_LEVEL
+            and broker.feature_level >= FeatureLevel.ERASURE_HISTORY
         ]
         former = dict[str, internal_pb2.ErasureAnswer]()
 
@@ -272,7 +268,9 @@ class EraseHandler:
         }
         whole_key = b""
         state = self._controller.state
-        if state.in_effect(ERASURE_HISTORY_LEVEL) and (offsets or has_room_for_keys(state.streams.values())):
+        if state.in_effect(FeatureLevel.ERASURE_HISTORY) and (
+            offsets or has_room_for_keys(state.streams.values())
+        ):
             leader = answers[metadata.leader]
             last = max([leader.removed_end - 1, *offsets])
             whole_key = WHOLE_KEY.pack(last, *hashes_of_key(request.key), leader.time)
@@ -343,7 +341,7 @@ class EraseHandler:
 
         Before the upgrade is finished, a restore does without them, because its messages lack these keys.
         """
-        if not self._controller.state.in_effect(ERASURE_HISTORY_LEVEL):
+        if not self._controller.state.in_effect(FeatureLevel.ERASURE_HISTORY):
             return
         request = cluster_pb2.DeleteMessagesRequest(
             stream=stream.name, stream_id=str(stream.stream_id), partition=partition
@@ -419,7 +417,7 @@ class EraseHandler:
         if metadata.erasures.offsets and len(metadata.erasures.offsets) + len(offsets) > KEPT:
             states = await self._states(stream, metadata, (), 0)
         confirmed = min((state.confirmed for state in states.values()), default=0)
-        keeps_history = self._controller.state.in_effect(ERASURE_HISTORY_LEVEL)
+        keeps_history = self._controller.state.in_effect(FeatureLevel.ERASURE_HISTORY)
         ids = ids_at(plan.ids, offsets) if self._controller.state.in_effect(ERASED_IDS_LEVEL) else ()
         return EraseMessagesOperation(
             stream.name,

@@ -21,7 +21,6 @@ from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorListe
 from liftbridge.broker.internal_streams.cursors import NO_POSITION, CursorStore
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.features import GROUPS_LEVEL
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, check_ids
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.pausing import chosen_partitions
@@ -29,6 +28,7 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import SkipMessageOperation
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
 from liftbridge.protocol.reasons import Reason
@@ -109,7 +109,7 @@ class GroupAdmin:
         check_ids(groupId=name)
         if request.offset < 0:
             raise invalid(f"the offset {request.offset} is negative")
-        await self._controller.require_level(GROUPS_LEVEL, "skipping a message")
+        await self._controller.require_level(FeatureLevel.GROUPS, "skipping a message")
         await self._controller.refresh()
         positions = await self._positions(name)
         group = self._state.groups.get(name)

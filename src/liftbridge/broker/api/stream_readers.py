@@ -32,12 +32,12 @@ from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.requests import NoResponse
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.features import PUBLISHERS_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import cluster_pb2, internal_pb2, positions_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
 
@@ -149,7 +149,7 @@ class DescribeReadersHandler:
         members = {each.id for each in self._state.brokers.values() if each.state is not BrokerState.REMOVED}
         leaders = {partition.leader for partition in stream.partitions}
         responses = await self._health.ask_live(
-            sorted({self._controller.broker, *members}), PUBLISHERS, request, PUBLISHERS_LEVEL
+            sorted({self._controller.broker, *members}), PUBLISHERS, request, FeatureLevel.PUBLISHERS
         )
         sources = cluster_pb2.MessageSources()
         has_all_leaders = "" not in leaders

@@ -51,10 +51,10 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.recovery import recoveries_of, replaces
 from liftbridge.core.raft import RaftMessageBase
 from liftbridge.core.replication.lease import PartitionLeaderLease
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.quantities import SECOND
 
 # How long a new server waits to become a Raft voter before it serves clients anyway.
@@ -289,7 +289,7 @@ class ClusterMember:
             addresses=self._addresses.published,
             zone=self._config.clustering.zone or "",
             machine=machine,
-            feature_level=FEATURE_LEVEL,
+            feature_level=FeatureLevel.CURRENT,
             ended=ended,
             node_id=controller.consensus.core.node_id,
             lost=lost_replicas(controller.state, controller.broker, positions),

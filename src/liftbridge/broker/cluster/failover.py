@@ -45,10 +45,10 @@ from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, TEXT, Codec, NoResponse, PeerRequest
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.broker_operations import Impairment
-from liftbridge.core.metadata.features import IMPAIRED_TRANSFER_LEVEL, IMPAIRMENTS_LEVEL
 from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.replica_operations import LeaderChange
 from liftbridge.proto.internal_pb2 import ServerCondition
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 # Version 0.4.0 answers this request with the state of its disk alone, and earlier versions do not answer.
 PROVE_FITNESS = PeerRequest("storage.problem", NOTHING, TEXT)
@@ -159,7 +159,7 @@ class FailoverService(BaseServerService):
         if not (impairment := self._fitness.verdict.impairment):
             return []
         changes = successors(state, own, self._cluster.requests.linked().__contains__, impairment)
-        if changes and not state.in_effect(IMPAIRED_TRANSFER_LEVEL):
+        if changes and not state.in_effect(FeatureLevel.IMPAIRED_TRANSFER):
             # The metadata may not show that others are impaired too.
             return successors(state, own, (await self._replacements(impairment)).__contains__, impairment)
         return changes
@@ -202,7 +202,7 @@ class FailoverService(BaseServerService):
             return fitness.verdict.impairment  # a network that has become even slower is no recovery
         fitness.round_trip = min(round_trips)
         finding = judge(fitness.own_condition(), others, fitness.verdict.impairment)
-        is_supported = self._controller.state.in_effect(IMPAIRMENTS_LEVEL) or not finding.is_slowness
+        is_supported = self._controller.state.in_effect(FeatureLevel.IMPAIRMENTS) or not finding.is_slowness
         return finding if is_supported else Impairment.NONE
 
     def _log_verdict(self) -> None:

@@ -28,8 +28,9 @@ from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.broker_operations import Impairment, RegisterBrokerOperation, ShutdownKind
-from liftbridge.core.metadata.features import IMPAIRED_TRANSFER_LEVEL, IMPAIRMENTS_LEVEL, TOPOLOGY_LEVEL
+from liftbridge.core.metadata.features import TOPOLOGY_LEVEL
 from liftbridge.core.metadata.impairments import can_leave_an_isr, could_be_replaced
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
@@ -81,9 +82,9 @@ class BrokerRegistrationTask:
     def _stated_impairment(self) -> Impairment:
         """Return the impairment that the record should have."""
         state = self._controller.state
-        if not (self.impairment and state.in_effect(IMPAIRMENTS_LEVEL)):
+        if not (self.impairment and state.in_effect(FeatureLevel.IMPAIRMENTS)):
             return Impairment.NONE
-        if state.in_effect(IMPAIRED_TRANSFER_LEVEL):
+        if state.in_effect(FeatureLevel.IMPAIRED_TRANSFER):
             return self.impairment
         # A broker that is known to be unfit gets no leadership while this registration is on its way.
         record = state.brokers.get(self._record.broker)

@@ -40,23 +40,22 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter, answered
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
-from liftbridge.core.metadata.features import (
-    EXPLICIT_UPGRADE_LEVEL,
-    FEATURE_LEVEL,
-    disabled_features,
-    first_release_with,
-)
+from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, disabled_features
 from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.proto import cluster_pb2
 from liftbridge.proto.internal_pb2 import UpgradeReport, UpgradeRequest
+from liftbridge.protocol.feature_levels import FeatureLevel, first_release_with
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.durable_files import replace_file
 
 UPGRADE = PeerRequest("cluster.upgrade", UpgradeRequest, UpgradeReport)
-UPGRADE_FILE = f"upgrade-{FEATURE_LEVEL}"
+UPGRADE_FILE = f"upgrade-{FeatureLevel.CURRENT}"
 # The files of earlier releases, which remain if the upgrade to that release was not finished.
-_EARLIER_FILES = ("upgrade", *(f"upgrade-{n}" for n in range(EXPLICIT_UPGRADE_LEVEL + 1, FEATURE_LEVEL)))
+_EARLIER_FILES = (
+    "upgrade",
+    *(f"upgrade-{n}" for n in range(EXPLICIT_UPGRADE_LEVEL + 1, FeatureLevel.CURRENT)),
+)
 POLL_INTERVAL = 1.0
 REQUEST_TIMEOUT = 2.0
 # An upgrade is never finished automatically within this time after startup. This gives an operator time to
@@ -118,14 +117,14 @@ class UpgradeManager:
 
     @property
     def _finished(self) -> bool:
-        return self._state.in_effect(FEATURE_LEVEL)
+        return self._state.in_effect(FeatureLevel.CURRENT)
 
     def _brokers(self) -> list[RegisteredBroker]:
         brokers = (each for each in self._state.brokers.values() if each.state is not BrokerState.REMOVED)
         return sorted(brokers, key=lambda broker: broker.id)
 
     def _outdated(self) -> list[str]:
-        return [broker.id for broker in self._brokers() if broker.feature_level < FEATURE_LEVEL]
+        return [broker.id for broker in self._brokers() if broker.feature_level < FeatureLevel.CURRENT]
 
     # -- requests of operators
 
@@ -160,8 +159,8 @@ class UpgradeManager:
         reports = await self._reports()
         if silent := [each.id for each in self._brokers() if each.alive and each.id not in reports]:
             raise _refusal(f"the upgrade was not finished: no answer from {', '.join(silent)}; try again")
-        await self._seal(reports, UpgradeRequest(seal=FEATURE_LEVEL, override_hold=True))
-        await self._controller.propose(FinishUpgradeOperation(FEATURE_LEVEL))
+        await self._seal(reports, UpgradeRequest(seal=FeatureLevel.CURRENT, override_hold=True))
+        await self._controller.propose(FinishUpgradeOperation(FeatureLevel.CURRENT))
 
     async def hold(self) -> None:
         """Keep the upgrade open until an operator finishes it."""
@@ -202,7 +201,7 @@ class UpgradeManager:
         If another server has the upgrade on hold, this server records the hold too.
         """
         index = self._state.upgraded_index
-        if self._outdated() or index == self._progress.index or self._format >= FEATURE_LEVEL:
+        if self._outdated() or index == self._progress.index or self._format >= FeatureLevel.CURRENT:
             return
         held = any(report.held for report in (await self._reports()).values())
         async with self._lock:
@@ -222,8 +221,8 @@ class UpgradeManager:
         if _any_sealed(reports.values()):
             await self.finish()
         elif self._none_holds(reports) and not _remaining(reports.values()):
-            await self._seal(reports, UpgradeRequest(seal=FEATURE_LEVEL))
-            await self._controller.propose(FinishUpgradeOperation(FEATURE_LEVEL))
+            await self._seal(reports, UpgradeRequest(seal=FeatureLevel.CURRENT))
+            await self._controller.propose(FinishUpgradeOperation(FeatureLevel.CURRENT))
 
     def _none_holds(self, reports: dict[str, UpgradeReport]) -> bool:
         """Whether every server has answered that the upgrade is not on hold."""
@@ -233,7 +232,7 @@ class UpgradeManager:
 
     async def _reports(self) -> dict[str, UpgradeReport]:
         """Return the reports of the upgraded servers that answer, in the order of their ids."""
-        upgraded = {each.id for each in self._brokers() if each.feature_level >= FEATURE_LEVEL}
+        upgraded = {each.id for each in self._brokers() if each.feature_level >= FeatureLevel.CURRENT}
         servers = sorted({self._controller.broker, *upgraded})
         responses = await self._requests.ask_all(servers, UPGRADE, UpgradeRequest(), REQUEST_TIMEOUT)
         return answered(responses)
@@ -263,7 +262,7 @@ class UpgradeManager:
             return self._report()  # without the lock, whose holder may wait for the disk
         try:
             async with self._lock:
-                if request.hold and self._format < FEATURE_LEVEL:
+                if request.hold and self._format < FeatureLevel.CURRENT:
                     await self._store_progress(replace(self._progress, held=True))
                 elif request.seal > self._format and (request.override_hold or not self._progress.held):
                     await self._store_format(request.seal)
@@ -318,7 +317,7 @@ def _read_progress(path: Path) -> _UpgradeProgress:
 
 def _any_sealed(reports: Iterable[UpgradeReport]) -> bool:
     """Whether any server has stored the new format version, which rules out a rollback."""
-    return any(report.format_version >= FEATURE_LEVEL for report in reports)
+    return any(report.format_version >= FeatureLevel.CURRENT for report in reports)
 
 
 def _remaining(reports: Iterable[UpgradeReport]) -> float:

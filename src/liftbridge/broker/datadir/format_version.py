@@ -24,7 +24,8 @@ from pathlib import Path
 
 from liftbridge import __version__
 from liftbridge.broker.datadir.reserve import write_with_reserve
-from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, FEATURE_LEVEL, first_release_with
+from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL
+from liftbridge.protocol.feature_levels import FeatureLevel, first_release_with
 from liftbridge.util.durable_files import replace_file
 
 FORMAT_FILE = "format"
@@ -50,12 +51,12 @@ def read_format_version(data_dir: Path) -> int:
         version = int(number)
     except (FileNotFoundError, ValueError):
         return 0
-    if version > FEATURE_LEVEL:
+    if version > FeatureLevel.CURRENT:
         needed = f"liftbridge {release[0]}" if release else "the release that wrote it"
         raise NewerFormatError(
             f"data directory {data_dir} has format version {version} (see {path}), and liftbridge "
-            f"{__version__} supports versions up to {FEATURE_LEVEL}. Nothing was changed; start {needed} or "
-            "a newer one"
+            f"{__version__} supports versions up to {FeatureLevel.CURRENT}. Nothing was changed; "
+            f"start {needed} or a newer one"
         )
     return version
 

@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.core.metadata.features import GROUPS_LEVEL
 from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.operations import ChangeMembersOperation, MemberChange, Operation
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import contained
@@ -97,7 +97,7 @@ class MemberChangeQueue:
 
     def _take_batch(self, group_id: str) -> list[_QueuedChange]:
         queue = self._queues.pop(group_id)
-        room = FULL_BATCH_SIZE if self._controller.state.usable_level >= GROUPS_LEVEL else 1
+        room = FULL_BATCH_SIZE if self._controller.state.usable_level >= FeatureLevel.GROUPS else 1
         batch: dict[str, _QueuedChange] = {}
         for change in queue:
             if batch.setdefault(change.consumer_id, change) is change:

@@ -30,6 +30,7 @@ from liftbridge.core.metadata.validation import (
     check_delete_stream,
     resolve_replication_factor,
 )
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import RESERVED_NAMES
 from liftbridge.protocol.reasons import Reason
@@ -165,7 +166,7 @@ class StreamCatalog:
         state.check_name_is_free(name)  # programs repeat the creation at every start
         if settings.is_replicated:
             feature = "the durability `replicated`"
-            check_usable(durability.DURABILITY_LEVEL, state.usable_level, state.brokers.values(), feature)
+            check_usable(FeatureLevel.DURABILITY, state.usable_level, state.brokers.values(), feature)
         if durability.source_of_dead_letters(state.streams, name, subject) is None:
             members = [each for each in state.brokers.values() if each.state is not BrokerState.REMOVED]
             staying = sum(not each.removing for each in members)
@@ -178,7 +179,7 @@ class StreamCatalog:
     def replicate_internal_stream(self) -> EditStreamOperation | None:
         """Return the next edit that gives an internal stream the durability that this server requires."""
         state = self._state
-        if not (self._config.stream_defaults.is_replicated and state.in_effect(durability.DURABILITY_LEVEL)):
+        if not (self._config.stream_defaults.is_replicated and state.in_effect(FeatureLevel.DURABILITY)):
             return None
         for stream in durability.internal_streams_to_replicate(state.streams):
             return EditStreamOperation(stream.name, stream.stream_id, StreamSettings(durability=REPLICATED))
@@ -239,7 +240,7 @@ class StreamCatalog:
             replication_factor = durability.replicas_at_creation(
                 replication_factor, len(self.serving_brokers)
             )
-        if state.usable_level < durability.DURABILITY_LEVEL:
+        if state.usable_level < FeatureLevel.DURABILITY:
             # Older servers would drop the setting, but they keep the replicas and the minimum ISR.
             settings = replace(settings, durability=None)
         # Programs repeat the creation at every start, and must get the same answer while a broker is down or

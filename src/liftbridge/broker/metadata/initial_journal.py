@@ -26,7 +26,6 @@ from pathlib import Path
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory, DataDirectoryError
 from liftbridge.broker.metadata.journal import JournalError, MetadataJournal
 from liftbridge.broker.metadata.journal_format import journal_path
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import (
@@ -37,6 +36,7 @@ from liftbridge.core.raft import (
     SnapshotMeta,
     encode_members,
 )
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.durable_files import replace_file, sync_directory
 
 REFILL_FILE = "refill"
@@ -91,7 +91,9 @@ def create_initial_journal(data: DataDirectory, decision: NewClusterDecision | J
         members = encode_members(RaftMembership(voters=frozenset({node_id})))
         entries.append(RaftLogEntry(1, 1, EntryKind.MEMBERS, members))
         # A new cluster has no previous release to roll back to, so it starts at the latest feature level.
-        entries.append(RaftLogEntry(2, 1, EntryKind.COMMAND, FinishUpgradeOperation(FEATURE_LEVEL).encode()))
+        entries.append(
+            RaftLogEntry(2, 1, EntryKind.COMMAND, FinishUpgradeOperation(FeatureLevel.CURRENT).encode())
+        )
     else:
         cluster_id = decision.cluster_id
         logger.info("joining cluster %s of %s", cluster_id, ", ".join(decision.servers))

@@ -24,11 +24,12 @@ from liftbridge.broker.metadata.forwarding import OUTCOME_UNKNOWN_TEXT
 from liftbridge.broker.metadata.journal_format import snapshot_path
 from liftbridge.broker.metadata.journal_opening import ControllerStartError
 from liftbridge.core.metadata import operations
-from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, FEATURE_LEVEL, level_of
+from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, level_of
 from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.state import ClusterState, Outcome, SnapshotError
 from liftbridge.core.raft import RaftStateSnapshot
 from liftbridge.proto.internal_pb2 import ClusterSnapshot
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -97,7 +98,7 @@ class MetadataStateMachine:
 
     async def prepare(self, change: bytes | RaftStateSnapshot) -> None:
         """Call `store_level` if an operation or a snapshot is about to raise the feature level."""
-        if self.store_level is None or self.state.in_effect(FEATURE_LEVEL):
+        if self.store_level is None or self.state.in_effect(FeatureLevel.CURRENT):
             return
         try:
             if isinstance(change, RaftStateSnapshot):
@@ -107,7 +108,7 @@ class MetadataStateMachine:
                 level = level_of(operation)
         except (DecodeError, OperationError, MetadataError):
             return  # `apply` or `restore` refuses it
-        if self.state.feature_level < level <= FEATURE_LEVEL:
+        if self.state.feature_level < level <= FeatureLevel.CURRENT:
             await self.store_level(level)
 
     def apply(self, index: int, data: bytes) -> AppliedOperation:
@@ -169,9 +170,9 @@ class MetadataStateMachine:
 
 def _decode_supported(data: bytes) -> Operation:
     operation = operations.decode(data)
-    if level_of(operation) > FEATURE_LEVEL:
+    if level_of(operation) > FeatureLevel.CURRENT:
         raise OperationError(
             f"it needs feature level {level_of(operation)}, and this version of liftbridge has "
-            f"{FEATURE_LEVEL}; start the version that wrote it, or a newer one"
+            f"{FeatureLevel.CURRENT}; start the version that wrote it, or a newer one"
         )
     return operation

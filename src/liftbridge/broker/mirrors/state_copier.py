@@ -42,7 +42,7 @@ from liftbridge.broker.partition_health import (
     PartitionProblemCause,
 )
 from liftbridge.core.metadata.erasures import MAX_AT_ONCE
-from liftbridge.core.metadata.features import ERASURE_HISTORY_LEVEL, STREAM_STATE_LEVEL
+from liftbridge.core.metadata.features import STREAM_STATE_LEVEL
 from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
 from liftbridge.core.metadata.mirrors import edit_for
 from liftbridge.core.metadata.model import OWN_SUBJECTS, MirrorSyncState, StreamRecord, StreamSettings
@@ -50,6 +50,7 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM, check_more_subje
 from liftbridge.core.queues.stored import ORDER_LEVEL
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.backup_pb2 import State
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.stream_state import state
 from liftbridge.stream_state.description import definition_of, settings_in_effect, subjects_of
@@ -209,7 +210,7 @@ class MirrorStateCopier:
 
     def _can_store(self, item: State) -> bool:
         if item.erasure_history.keys:
-            return self._controller.state.in_effect(ERASURE_HISTORY_LEVEL)
+            return self._controller.state.in_effect(FeatureLevel.ERASURE_HISTORY)
         return not item.queue.ordered or self._controller.state.in_effect(ORDER_LEVEL)
 
     def _followed(self, exported: ExportedStream) -> MirrorSyncState:

@@ -69,7 +69,7 @@ from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, BurstLogger, in_slices
 from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
-from liftbridge.core.metadata.features import SHIFT_LEVEL, WRITE_AHEAD_LEVEL, replicates_paused
+from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key
 from liftbridge.core.metadata.operations import DeleteStreamOperation, FinishUpgradeOperation, Operation
@@ -79,6 +79,7 @@ from liftbridge.core.metadata.validation import RESERVED_NAMES
 from liftbridge.native._wire import ReceiveCounters
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.containment import contained, retrying
 
 # The fraction of the file descriptor limit that logs may use. The rest is for connections and for reads
@@ -167,8 +168,8 @@ class ReplicaManager:
         self._nursery: trio.Nursery | None = None  # None while no tasks may start
         storage.log_resources.open_files.capacity = _max_open_logs()
         storage.log_resources.with_reserve = partial(write_with_reserve, data_dir)
-        storage.log_resources.may_shift = partial(state.in_effect, SHIFT_LEVEL)
-        storage.write_ahead.is_allowed = partial(state.in_effect, WRITE_AHEAD_LEVEL)
+        storage.log_resources.may_shift = partial(state.in_effect, FeatureLevel.SHIFT)
+        storage.write_ahead.is_allowed = partial(state.in_effect, FeatureLevel.WRITE_AHEAD)
         requests = replication.repairer.requests
         self.remover = ReplicaRemover(
             config, controller, requests, storage, self._files, self._local, self._spawn

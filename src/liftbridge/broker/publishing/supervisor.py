@@ -26,18 +26,12 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.overtaking import NatsFlusher
 from liftbridge.broker.publishing.transport import PartTransport
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.features import (
-    COMPRESSED_FRAMES_LEVEL,
-    FORWARDED_INBOXES_LEVEL,
-    IMPAIRMENTS_LEVEL,
-    LANES_LEVEL,
-    MARKS_LEVEL,
-    supported_level,
-)
+from liftbridge.core.metadata.features import LANES_LEVEL, MARKS_LEVEL, supported_level
 from liftbridge.core.metadata.impairments import better_leaders
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.native._wire import TARGET_DELAY, FrameWriter, LaneSupervision, PartReceiver, PublishLane
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import contained, run_contained
@@ -96,7 +90,7 @@ class LaneSupervisor(LaneSupervision):
         brokers = state.brokers
         self._is_enabled = state.in_effect(MARKS_LEVEL) and supported_level(brokers.values()) >= LANES_LEVEL
         self._publisher.routes.has_stream_numbers = state.in_effect(LANES_LEVEL)
-        self._lanes.carries_inboxes = state.in_effect(FORWARDED_INBOXES_LEVEL)
+        self._lanes.carries_inboxes = state.in_effect(FeatureLevel.FORWARDED_INBOXES)
         self._publisher.routes.may_be_stale = len(brokers) > 1
         self._transport.close_links(
             lambda server: self._is_enabled and server in brokers and brokers[server].alive
@@ -132,7 +126,8 @@ class LaneSupervisor(LaneSupervision):
         if stream is None or (writers := self._transport.writers.get(leader)) is None:
             return None
         is_compressed = (stream.settings.compression or self._default_compression) != "none"
-        can_expand = self._state.in_effect(COMPRESSED_FRAMES_LEVEL)  # no server can be rolled back then
+        # No server can be rolled back once the level is in effect.
+        can_expand = self._state.in_effect(FeatureLevel.COMPRESSED_FRAMES)
         return writers.compressing if is_compressed and can_expand else writers.plain
 
     def explain_timeout(self, lane: PublishLane) -> str:
@@ -171,7 +166,7 @@ class LaneSupervisor(LaneSupervision):
         The sender refuses it if it knows the partition as readonly too, because this server may be stale.
         """
         replica = self._replicas.replica((uuid.UUID(bytes=stream_id), partition))
-        if replica is None or not self._state.in_effect(IMPAIRMENTS_LEVEL):
+        if replica is None or not self._state.in_effect(FeatureLevel.IMPAIRMENTS):
             return ""
         if replica.metadata.readonly:
             return f"the leader of partition {partition} does not know yet that it is writable"

@@ -73,7 +73,7 @@ class RegisterBrokerOperation:
         unfit: whether it should get no new partitions. This and `machine` are ignored until `TOPOLOGY_LEVEL`
             is in effect.
         impairment: why it leaves its work to others, where that is possible (`impairments.py`). This is
-            ignored until `IMPAIRMENTS_LEVEL` is in effect.
+            ignored until `FeatureLevel.IMPAIRMENTS` is in effect.
     """
 
     broker: str

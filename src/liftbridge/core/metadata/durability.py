@@ -26,10 +26,9 @@ from liftbridge.core.metadata.validation import dead_letter_namespace
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, RESERVED_NAMES
 from liftbridge.protocol.reasons import Reason
-from liftbridge.protocol.stream_settings import FIELDS, REPLICATED
+from liftbridge.protocol.stream_settings import REPLICATED
 from liftbridge.util.formatting import counted
 
-DURABILITY_LEVEL = FIELDS["durability"].level
 REPLICAS = 3
 MIN_ISR = 2
 

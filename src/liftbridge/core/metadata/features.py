@@ -59,12 +59,11 @@ from liftbridge.core.metadata.stream_operations import (
     PurgeStreamOperation,
     SkipMessageOperation,
 )
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 
-# The feature level of this version.
-FEATURE_LEVEL = 10
 # Releases below this level have no `FinishUpgradeOperation`. They use a feature as soon as all brokers
 # support it.
 EXPLICIT_UPGRADE_LEVEL = 5
@@ -101,37 +100,6 @@ LANES_LEVEL = 8
 HANDOVER_LEVEL = 8
 # From this level on, the metadata has the gaps of partitions, and leaders also mark what other streams ack.
 GAPS_LEVEL = 8
-# From this level on, consumer groups have work timeouts, batched changes of members, and skipped messages.
-GROUPS_LEVEL = 9
-# From this level on, a broker that is slow or cannot store messages leaves the in-sync replicas.
-IMPAIRMENTS_LEVEL = 9
-# From this level on, recovery completes a shift whose progress is in a note (`log/segment_shift.py`).
-SHIFT_LEVEL = 10
-# From this level on, a server replays its write-ahead log (`log/write_ahead.py`).
-WRITE_AHEAD_LEVEL = 9
-# Servers of this level accept compressed frames of forwarded messages.
-COMPRESSED_FRAMES_LEVEL = 9
-# Leaders of this level send the ack of a forwarded message to the inbox that its client has chosen.
-FORWARDED_INBOXES_LEVEL = 9
-# Servers of this level report the publishers of a stream.
-PUBLISHERS_LEVEL = 9
-# From this level on, a partition keeps all of its erasures, also those of keys that no replica has.
-ERASURE_HISTORY_LEVEL = 10
-# From this level on, the registration of an impaired broker moves no leaderships, because it transfers them.
-IMPAIRED_TRANSFER_LEVEL = 10
-
-# The first release that supported each feature level.
-_RELEASES = {
-    1: "0.1.0",
-    3: "0.2.0",
-    4: "0.3.0",
-    5: "0.4.0",
-    6: "0.5.0",
-    7: "0.6.0",
-    8: "0.7.0",
-    9: "0.8.0",
-    10: "0.9.0",
-}
 
 # What each feature level enables. `_GUARANTEES` require the level to be in effect, whereas `_FEATURES` only
 # require it to be usable (`ClusterState.usable_level`).
@@ -141,8 +109,8 @@ _GUARANTEES = {
     TOPOLOGY_LEVEL: "placement that avoids shared machines and full disks",
     DELETIONS_LEVEL: "the agreed removal of tombstones and expired messages",
     LANES_LEVEL: "producer numbers with PARTITION_BY_KEY, listening for messages that another stream acks",
-    GROUPS_LEVEL: "keeping the partitions of a broken Consume call for its timeout, committing without a "
-    "slow or full server",
+    FeatureLevel.GROUPS: "keeping the partitions of a broken Consume call for its timeout, "
+    "committing without a slow or full server",
 }
 _FEATURES = {
     3: "editing and purging streams",
@@ -165,9 +133,9 @@ _LEVELS: dict[type[object], int] = {
     PurgeStreamOperation: 3,
     EraseMessagesOperation: 4,
     ReleasePartitionsOperation: HANDOVER_LEVEL,
-    ChangeMembersOperation: GROUPS_LEVEL,
-    SkipMessageOperation: GROUPS_LEVEL,
-    ClearSkipsOperation: GROUPS_LEVEL,
+    ChangeMembersOperation: FeatureLevel.GROUPS,
+    SkipMessageOperation: FeatureLevel.GROUPS,
+    ClearSkipsOperation: FeatureLevel.GROUPS,
     RecordGapsOperation: GAPS_LEVEL,
     FenceKeysOperation: KEY_FENCE_LEVEL,
     GiveUpOffsetsOperation: MANIFEST_LEVEL,
@@ -187,7 +155,7 @@ def level_of(operation: Operation) -> int:
     if isinstance(operation, FinishUpgradeOperation):
         return operation.level
     if isinstance(operation, EraseMessagesOperation) and (operation.whole_keys or operation.keeps_earlier):
-        return ERASURE_HISTORY_LEVEL
+        return FeatureLevel.ERASURE_HISTORY
     if (isinstance(operation, EraseMessagesOperation) and operation.keys) or (
         isinstance(operation, RecordMirrorCheckOperation) and operation.check.clean_at_start
     ):
@@ -203,7 +171,7 @@ def level_of(operation: Operation) -> int:
     if isinstance(operation, RegisterBrokerOperation) and operation.returns:
         return 4  # earlier versions do not let a removed broker register again
     if isinstance(operation, JoinGroupOperation) and operation.work_timeout_ms:
-        return GROUPS_LEVEL
+        return FeatureLevel.GROUPS
     if isinstance(operation, JoinGroupOperation) and operation.handover_timeout_ms:
         return HANDOVER_LEVEL
     if isinstance(operation, JoinGroupOperation) and (operation.instance or operation.replaced):
@@ -280,11 +248,6 @@ def check_usable(level: int, usable: int, brokers: Iterable[RegisteredBroker], f
         )
 
 
-def first_release_with(level: int) -> str:
-    """Return the version of the first release that supports a level, or "" for a future one."""
-    return next((version for supported, version in _RELEASES.items() if supported >= level), "")
-
-
 def disabled_features(in_effect: int, usable: int) -> list[str]:
     """Return descriptions of the features that the cluster's feature level does not allow yet."""
     guarantees = [text for level, text in _GUARANTEES.items() if level > in_effect]
@@ -294,7 +257,7 @@ def disabled_features(in_effect: int, usable: int) -> list[str]:
 def supported_level(brokers: Iterable[RegisteredBroker]) -> int:
     """Return the highest level that all brokers support."""
     levels = (broker.feature_level for broker in brokers if broker.state is not BrokerState.REMOVED)
-    return min(levels, default=FEATURE_LEVEL)
+    return min(levels, default=FeatureLevel.CURRENT)
 
 
 def replicates_paused(brokers: Iterable[RegisteredBroker]) -> bool:

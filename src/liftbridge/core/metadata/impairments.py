@@ -13,8 +13,8 @@ itself, because only it knows what it has acked, and leaves each of those ISRs w
 A slow disk does not matter to a stream whose acks wait for no sync, and nothing matters to a paused
 partition. A slow broker to which a partition is moving joins the ISR last, so that the move completes.
 
-Below `IMPAIRED_TRANSFER_LEVEL`, applying the registration also replaces the broker as a leader, as in release
-0.8.0 (`replace_impaired_leader`). It then states no impairment while that could happen to it.
+Below `FeatureLevel.IMPAIRED_TRANSFER`, applying the registration also replaces the broker as a leader, as
+in release 0.8.0 (`replace_impaired_leader`). It then states no impairment while that could happen to it.
 
 Invariants:
 - A broker leaves an ISR exactly if its leader would not admit it (`is_needed`). So it returns as soon as

@@ -42,10 +42,7 @@ from liftbridge.core.metadata.durability import guarantees_for
 from liftbridge.core.metadata.features import (
     COMPARISON_LEVEL,
     EXPLICIT_UPGRADE_LEVEL,
-    FEATURE_LEVEL,
     GAPS_LEVEL,
-    IMPAIRED_TRANSFER_LEVEL,
-    IMPAIRMENTS_LEVEL,
     LANES_LEVEL,
     TOPOLOGY_LEVEL,
     check_level,
@@ -102,6 +99,7 @@ from liftbridge.core.metadata.stream_changes import check_change
 from liftbridge.core.metadata.stream_operations import StreamOperation
 from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
 
@@ -345,7 +343,7 @@ class ClusterState:
             self._brokers,
             self._led,
             compares_logs=compares,
-            impaired_transfer=self.in_effect(IMPAIRED_TRANSFER_LEVEL),
+            impaired_transfer=self.in_effect(FeatureLevel.IMPAIRED_TRANSFER),
         )
         if isinstance(operation, BrokerOperation):
             before = self.brokers.get(operation.broker)
@@ -363,7 +361,7 @@ class ClusterState:
         before = supported_level(self.brokers.values())
         if isinstance(operation, RegisterBrokerOperation) and not self.in_effect(TOPOLOGY_LEVEL):
             operation = replace(operation, machine="", unfit=False)  # as on servers of earlier releases
-        if isinstance(operation, RegisterBrokerOperation) and not self.in_effect(IMPAIRMENTS_LEVEL):
+        if isinstance(operation, RegisterBrokerOperation) and not self.in_effect(FeatureLevel.IMPAIRMENTS):
             operation = replace(operation, impairment=Impairment.NONE)
         record = self._brokers.apply(index, operation)
         after = supported_level(self.brokers.values())
@@ -404,10 +402,10 @@ class ClusterState:
                     f"the snapshot has layout version {message.version}, but this version of liftbridge "
                     f"reads only version {SNAPSHOT_VERSION}; start the version that wrote it, or a newer one"
                 )
-            if message.feature_level > FEATURE_LEVEL:
+            if message.feature_level > FeatureLevel.CURRENT:
                 raise SnapshotError(
                     f"the snapshot has feature level {message.feature_level}, this version of liftbridge "
-                    f"supports {FEATURE_LEVEL}; start the version that wrote it, or a newer one"
+                    f"supports {FeatureLevel.CURRENT}; start the version that wrote it, or a newer one"
                 )
             for stored in message.streams:
                 stream = _decode_stream(stored)

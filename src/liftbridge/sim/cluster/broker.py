@@ -29,13 +29,13 @@ from liftbridge.core.metadata.broker_operations import (
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.controller_decisions import HeartbeatResult
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.replicas import ClusterOperationResult
 from liftbridge.core.raft import NodeId, RaftNodeOptions
 from liftbridge.core.replication.follower import sessions_of
 from liftbridge.core.replication.lease import PartitionLeaderLease
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.sim.cluster.checks import ClusterInvariantChecker, durable_end
 from liftbridge.sim.cluster.context import BrokerSettings
 from liftbridge.sim.cluster.controller import CommitIndexBarrier, HeartbeatBarrier, SimulatedController
@@ -556,7 +556,7 @@ class SimulatedBroker:
                 registration = RegisterBrokerOperation(
                     self.name,
                     self.incarnation,
-                    feature_level=FEATURE_LEVEL,
+                    feature_level=FeatureLevel.CURRENT,
                     ended=self._ended,
                     node_id=self.host.node or 0,
                 )

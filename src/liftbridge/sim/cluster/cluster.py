@@ -11,7 +11,6 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBrokerOperation,
 )
 from liftbridge.core.metadata.elections import most_complete_replica
-from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionKey, StreamSettings
 from liftbridge.core.metadata.operations import (
     CreateStreamOperation,
@@ -33,6 +32,7 @@ from liftbridge.core.raft import (
     SnapshotMeta,
 )
 from liftbridge.core.replication.leader import LeaderStateMachine
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.sim.cluster.broker import SimulatedBroker
 from liftbridge.sim.cluster.checks import ClusterInvariantChecker
 from liftbridge.sim.cluster.context import BrokerSettings
@@ -118,7 +118,7 @@ class SimulatedCluster:
             incarnation = self.first_incarnations[name] = uuid.UUID(int=random.getrandbits(128))
             epoch = state.applied_index + 1
             registration = RegisterBrokerOperation(
-                name, incarnation, feature_level=FEATURE_LEVEL, ended=ShutdownKind.CLEAN
+                name, incarnation, feature_level=FeatureLevel.CURRENT, ended=ShutdownKind.CLEAN
             )
             state.apply(epoch, registration)
             state.apply(epoch + 1, UnfenceBrokerOperation(name, epoch))

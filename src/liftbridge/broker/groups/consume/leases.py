@@ -25,11 +25,11 @@ from liftbridge.broker.groups.changed_groups import changed_groups
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
-from liftbridge.core.metadata.features import GROUPS_LEVEL
 from liftbridge.core.metadata.groups import GroupMemberRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.proto.positions_pb2 import LeaseRequest, LeaseResponse
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.group_member import HEARTBEAT_FRACTION, LEASE_FRACTION, Member
 
 RENEW = PeerRequest("group.renew", LeaseRequest, LeaseResponse)
@@ -66,7 +66,7 @@ class LeaseRenewer:
             return
         record = group.members.get(member.consumer)
         coordinator = self._state.brokers.get(group.coordinator)
-        if record is None or coordinator is None or coordinator.feature_level < GROUPS_LEVEL:
+        if record is None or coordinator is None or coordinator.feature_level < FeatureLevel.GROUPS:
             return
         granted = frozenset(group.granted(record))
         if record.instance != member.instance or record.revoked or granted != member.assignment.granted:

@@ -35,12 +35,12 @@ from liftbridge.broker.requests import NoResponse, PeerRequest
 from liftbridge.broker.requests.router import RequestRouter
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.erasures import revision
-from liftbridge.core.metadata.features import ERASURE_HISTORY_LEVEL
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.reasons import Reason
 
 ERASURE_COUNT = PeerRequest("streams.erasure_count", internal_pb2.ErasureQuestion, internal_pb2.ErasureCount)
@@ -110,7 +110,7 @@ class ErasureGuard:
 
     def _is_older(self, broker: str) -> bool:
         record = self._controller.state.brokers.get(broker)
-        return record is not None and record.feature_level < ERASURE_HISTORY_LEVEL
+        return record is not None and record.feature_level < FeatureLevel.ERASURE_HISTORY
 
     async def _answer(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasureCount:
         await self._controller.consensus.wait_applied(question.applied)
