@@ -166,7 +166,7 @@ REVERTED_FIXES = (
     # Silence is noticed.
     Bug(
         "subscription-without-heartbeats",
-        [Edit("broker/api/subscription_heartbeats.py", "self._request.outlet.send_at_once(_FRAME)", "pass")],
+        [Edit("broker/subscriptions/heartbeats.py", "self._request.outlet.send_at_once(_FRAME)", "pass")],
         [f"{_SILENCE_TESTS}::test_only_a_subscription_that_asks_gets_heartbeats"],
     ),
     Bug(

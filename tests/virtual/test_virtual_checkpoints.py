@@ -12,7 +12,7 @@ from virtual_cluster.servers import choose_leader, form_quiet, leader, log_of, w
 from virtual_cluster.steps import STREAM
 
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.internal_streams.cursor_batches import FETCH, SET
+from liftbridge.broker.cursors.batches import FETCH, SET
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.client import StatusCode
 from liftbridge.proto.api_pb2 import ConsumeResponse

@@ -23,7 +23,7 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, form_quiet, start, stop, wait_isr, wait_state
 from virtual_cluster.steps import STREAM, within
 
-from liftbridge.broker.api.metadata_responses import WATERMARK_TIMEOUT
+from liftbridge.broker.stream_info.metadata_responses import WATERMARK_TIMEOUT
 from liftbridge.client import AckPolicy, StatusCode
 from liftbridge.proto import api_pb2
 

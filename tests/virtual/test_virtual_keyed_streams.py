@@ -11,8 +11,8 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.side_streams import start_mirror
 from virtual_cluster.steps import KEY, STREAM, elect, prepare, until, wait_healthy
 
-from liftbridge.broker.api.keying import FENCE_INTERVAL
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.keys.keying import FENCE_INTERVAL
 from liftbridge.client import AckPolicy, ConflictError, LiftbridgeError, Move
 from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.protocol.keys import partition_of_key

@@ -2,8 +2,8 @@
 
 import pytest
 
-from liftbridge.broker.api.metadata_responses import INSIDE, ExternalAddressTable, parse_authority
 from liftbridge.broker.config import ConfigError, load
+from liftbridge.broker.stream_info.metadata_responses import INSIDE, ExternalAddressTable, parse_authority
 
 
 def addresses(*listed):

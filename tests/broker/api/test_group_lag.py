@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from liftbridge.broker.api.backlogs import Backlog, ReaderPosition
-from liftbridge.broker.api.group_lag import GroupLagMonitor
-from liftbridge.broker.api.partition_offsets import OffsetRange
-from liftbridge.broker.api.stuck_groups import GroupProgress, StuckGroupDetector
-from liftbridge.broker.internal_streams.cursor_listing import ConsumerGroupPositions
+from liftbridge.broker.cursors.listing import ConsumerGroupPositions
+from liftbridge.broker.groups.backlogs import Backlog, ReaderPosition
+from liftbridge.broker.groups.lag import GroupLagMonitor
+from liftbridge.broker.groups.stuck import GroupProgress, StuckGroupDetector
+from liftbridge.broker.stream_info.offsets import OffsetRange
 
 
 class Cluster:

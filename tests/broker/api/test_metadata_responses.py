@@ -10,9 +10,9 @@ import pytest
 import trio
 from rounds import soak
 
-from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.broker.config import load
 from liftbridge.broker.connections.own_addresses import AdvertisedAddresses
+from liftbridge.broker.stream_info.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, UnfenceBrokerOperation
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import (

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import trio
 from routers import Routers
 
-from liftbridge.broker.api.partition_offsets import RESUMES_AT_ONCE, PartitionOffsetLookup
+from liftbridge.broker.stream_info.offsets import RESUMES_AT_ONCE, PartitionOffsetLookup
 from liftbridge.proto import cluster_pb2
 
 

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from liftbridge.broker.api.stream_admin import StreamAdmin
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.requests import RequestRouter, UnreachableError
+from liftbridge.broker.stream_admin.editing import StreamAdmin
 from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, StreamSettings
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -73,7 +73,7 @@ async def unreachable():
 
 @pytest.fixture
 def cluster(monkeypatch):
-    monkeypatch.setattr("liftbridge.broker.api.stream_admin.check_edit_stream", lambda *_: None)
+    monkeypatch.setattr("liftbridge.broker.stream_admin.editing.check_edit_stream", lambda *_: None)
     return FakeCluster(ServerConfig())
 
 

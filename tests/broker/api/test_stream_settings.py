@@ -8,9 +8,9 @@ import pytest
 from metadata_cases import create
 
 from liftbridge import client
-from liftbridge.broker.api.stream_settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.broker.config import load
 from liftbridge.broker.config.partition_settings import partition_settings
+from liftbridge.broker.stream_info.settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import api_pb2, cluster_pb2, internal_pb2
 from liftbridge.protocol.stream_settings import FIELDS, SETTINGS

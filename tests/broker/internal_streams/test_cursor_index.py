@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 from rounds import soak
 
-from liftbridge.broker.internal_streams.cursor_index import CursorIndex
-from liftbridge.broker.internal_streams.cursor_positions import CursorPosition, encode
-from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, CursorTableError
+from liftbridge.broker.cursors.index import CursorIndex
+from liftbridge.broker.cursors.positions import CursorPosition, encode
+from liftbridge.broker.cursors.table import CACHE_BYTES, CursorTable, CursorTableError
 from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame

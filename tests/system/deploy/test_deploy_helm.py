@@ -18,9 +18,9 @@ from harness import run_command
 from kubernetes_api import kubernetes_api
 
 from liftbridge import __version__
-from liftbridge.broker.api.metadata_responses import ExternalAddressTable
 from liftbridge.broker.config import load
 from liftbridge.broker.config.values import server_addresses
+from liftbridge.broker.stream_info.metadata_responses import ExternalAddressTable
 from liftbridge.net.nats.embedded import find_nats_server
 
 CHART = DEPLOY / "helm" / "liftbridge"

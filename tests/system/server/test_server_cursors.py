@@ -27,8 +27,8 @@ from gufo.liftbridge.client import LiftbridgeClient
 from harness import Nats, Server
 from rounds import soak
 
-from liftbridge.broker.internal_streams.cursor_positions import CursorPosition
-from liftbridge.broker.internal_streams.cursor_table import CursorTable, CursorTableError
+from liftbridge.broker.cursors.positions import CursorPosition
+from liftbridge.broker.cursors.table import CursorTable, CursorTableError
 from liftbridge.proto import api_pb2, internal_pb2
 
 CURSORS = "__cursors"

@@ -13,8 +13,8 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from liftbridge.admin.logs.files import read_records, segment_files
+from liftbridge.broker.cursors.positions import decode, is_current, parse_key
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
-from liftbridge.broker.internal_streams.cursor_positions import decode, is_current, parse_key
 from liftbridge.broker.partitions.appended_copies import MAX_OFFSET_GAP
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.state import ClusterState

@@ -19,17 +19,11 @@ from functools import partial
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.api.group_heartbeats import GroupHeartbeatHandler
-from liftbridge.broker.api.group_starts import GroupStartPositionWriter
-from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
-from liftbridge.broker.api.open_subscriptions import SubscriptionRegistry
 from liftbridge.broker.api.publish_servicer import PublishServicer
 from liftbridge.broker.api.publishers import PublisherRegistry
-from liftbridge.broker.api.stream_admin import warn_about_overlap, warn_about_replicas, warn_about_retention
-from liftbridge.broker.api.stream_description import removed_until
-from liftbridge.broker.api.subscription_heartbeats import SubscriptionHeartbeats
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.cursors.store import CursorStore
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.forwarding.errors import not_leader
@@ -38,7 +32,8 @@ from liftbridge.broker.groups.consume.cluster_calls import LocalReader
 from liftbridge.broker.groups.consume.handler import ConsumeHandler
 from liftbridge.broker.groups.consume.leases import RENEW
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
-from liftbridge.broker.internal_streams.cursors import CursorStore
+from liftbridge.broker.groups.heartbeats import GroupHeartbeatHandler
+from liftbridge.broker.groups.start_writer import GroupStartPositionWriter
 from liftbridge.broker.partitions.reading import key_reads
 from liftbridge.broker.partitions.reading.availability import (
     confirm_leader,
@@ -59,6 +54,15 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica, Rep
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_admin.editing import (
+    warn_about_overlap,
+    warn_about_replicas,
+    warn_about_retention,
+)
+from liftbridge.broker.stream_info.description import removed_until
+from liftbridge.broker.stream_info.metadata_responses import MetadataResponseBuilder, describe_partition
+from liftbridge.broker.subscriptions.heartbeats import SubscriptionHeartbeats
+from liftbridge.broker.subscriptions.registry import SubscriptionRegistry
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.groups import check_ids
 from liftbridge.core.metadata.model import PartitionRecord, settings_of_request, subjects_of_request

@@ -8,24 +8,24 @@ Tests: tests/client/cluster_api/test_client_operators.py.
 
 from __future__ import annotations
 
-from liftbridge.broker.api.admin import ClusterAdmin
 from liftbridge.broker.api.cluster_status import describe_cluster
-from liftbridge.broker.api.erasing import EraseHandler
 from liftbridge.broker.api.explaining import ExplainHandler
-from liftbridge.broker.api.group_admin import GroupAdmin
-from liftbridge.broker.api.inventories import InventoryCollector
-from liftbridge.broker.api.restoring import RestoreHandler
 from liftbridge.broker.api.server_health import ClusterHealthCollector
-from liftbridge.broker.api.stream_admin import StreamAdmin, warn_about_overlap
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
-from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.cluster_admin.leaders import ClusterAdmin
+from liftbridge.broker.erasure.handler import EraseHandler
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
+from liftbridge.broker.groups.admin import GroupAdmin
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.quotas.service import QuotaService
+from liftbridge.broker.restoring.handler import RestoreHandler
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_admin.editing import StreamAdmin, warn_about_overlap
+from liftbridge.broker.stream_info.inventories import InventoryCollector
+from liftbridge.broker.stream_info.settings import requested_settings
 from liftbridge.core.metadata.moves import PlannedReplicaMove
 from liftbridge.net.rpc import RpcRequest
 from liftbridge.proto import cluster_grpc, cluster_pb2

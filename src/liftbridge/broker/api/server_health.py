@@ -18,8 +18,6 @@ from dataclasses import asdict
 
 from liftbridge import __version__
 from liftbridge.broker.api.blocked_elections import ELECTION_WAITS, blocked_elections
-from liftbridge.broker.api.stream_description import add_follower, add_partition, merge_followers
-from liftbridge.broker.api.stream_settings import settings_in_effect
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.datadir.service import StorageService
@@ -29,6 +27,8 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.requests import NOTHING, Answer, NoResponse, PeerRequest, Question, answered
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_info.description import add_follower, add_partition, merge_followers
+from liftbridge.broker.stream_info.settings import settings_in_effect
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.names import SILENT_CAUSE

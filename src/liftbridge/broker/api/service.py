@@ -14,24 +14,12 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.api.backlogs import BacklogLookup
 from liftbridge.broker.api.client_servicer import ApiServicer
 from liftbridge.broker.api.cluster_servicer import ClusterServicer
-from liftbridge.broker.api.erasing import EraseHandler
 from liftbridge.broker.api.explaining import ExplainHandler
-from liftbridge.broker.api.group_admin import GroupAdmin
-from liftbridge.broker.api.group_lag import GroupLagMonitor
-from liftbridge.broker.api.group_losses import GroupLossCounter
-from liftbridge.broker.api.group_starts import GroupStartPositionWriter
-from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder
-from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, SubscriptionRegistry
-from liftbridge.broker.api.partition_offsets import PartitionOffsetLookup
 from liftbridge.broker.api.publishers import PUBLISHERS, PublisherRegistry
 from liftbridge.broker.api.queue_servicer import QueueServicer
-from liftbridge.broker.api.restoring import RestoreHandler
 from liftbridge.broker.api.server_health import ClusterHealthCollector
-from liftbridge.broker.api.state_stores import ClusterStateStores
-from liftbridge.broker.api.stream_admin import StreamAdmin
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.authorizer import identity_of
@@ -39,16 +27,21 @@ from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster.shutdown import transfer_leaderships
 from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.cursors.initializer import CursorInitializer
+from liftbridge.broker.cursors.listing import ClusterCursorLister
+from liftbridge.broker.cursors.store import CursorStore
 from liftbridge.broker.datadir.service import StorageService
+from liftbridge.broker.erasure.handler import EraseHandler
 from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerifier
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
+from liftbridge.broker.groups.admin import GroupAdmin
+from liftbridge.broker.groups.backlogs import BacklogLookup
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.groups.coordinators import REPORT
+from liftbridge.broker.groups.lag import GroupLagMonitor
+from liftbridge.broker.groups.start_writer import GroupStartPositionWriter
 from liftbridge.broker.internal_streams.activity import ActivityPublisher
 from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, create_internal_streams
-from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister
-from liftbridge.broker.internal_streams.cursors import CursorStore
-from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.own_messages import OwnMessagePublisher
@@ -56,7 +49,14 @@ from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, b
 from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.replication.service import ReplicationService
+from liftbridge.broker.restoring.handler import RestoreHandler
+from liftbridge.broker.restoring.state_stores import ClusterStateStores
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
+from liftbridge.broker.stream_admin.editing import StreamAdmin
+from liftbridge.broker.stream_info.metadata_responses import MetadataResponseBuilder
+from liftbridge.broker.stream_info.offsets import PartitionOffsetLookup
+from liftbridge.broker.subscriptions.group_losses import GroupLossCounter
+from liftbridge.broker.subscriptions.registry import SUBSCRIPTIONS, SubscriptionRegistry
 from liftbridge.net.nats.connection import NatsPermissionError
 from liftbridge.net.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
 from liftbridge.proto import cluster_pb2

@@ -19,17 +19,17 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.api.backlogs import BacklogLookup
-from liftbridge.broker.api.group_admin import describe_members, describe_position, reader_position
-from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, SubscriptionRegistry
-from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsetLookup
 from liftbridge.broker.api.publishers import PUBLISHERS
 from liftbridge.broker.api.server_health import ClusterHealthCollector
-from liftbridge.broker.internal_streams.cursor_listing import PAGE_SIZE, ClusterCursorLister, StreamPartition
-from liftbridge.broker.internal_streams.cursors import NO_POSITION
+from liftbridge.broker.cursors.listing import PAGE_SIZE, ClusterCursorLister, StreamPartition
+from liftbridge.broker.cursors.store import NO_POSITION
+from liftbridge.broker.groups.admin import describe_members, describe_position, reader_position
+from liftbridge.broker.groups.backlogs import BacklogLookup
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.requests import NoResponse
+from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
+from liftbridge.broker.subscriptions.registry import SUBSCRIPTIONS, SubscriptionRegistry
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import StreamRecord

@@ -2,7 +2,7 @@
 
 The metadata has the members and assignments of each group (`core/metadata/groups.py`). Any server commits
 joins and leaves (`member_changes.py`), but one is the group's coordinator (`coordinators.py`). Members ask it
-for their assignments (`api/group_heartbeats.py`), and each request counts as a heartbeat. It removes silent
+for their assignments (`heartbeats.py`), and each request counts as a heartbeat. It removes silent
 members (`expiry.py`) and ends overdue handovers (`handovers.py`).
 
 Invariant: a join that races with another change of the same member gets the result that it would get
@@ -21,7 +21,6 @@ from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.groups.coordinators import CoordinatorElection
 from liftbridge.broker.groups.expiry import MemberExpiry
-from liftbridge.broker.groups.group_fencing import GroupSubscriptionFencer
 from liftbridge.broker.groups.handovers import HandoverSupervisor
 from liftbridge.broker.groups.member_changes import MemberChangeQueue
 from liftbridge.broker.groups.member_checks import (
@@ -33,6 +32,7 @@ from liftbridge.broker.groups.member_checks import (
 )
 from liftbridge.broker.groups.removals import RemovalHistory
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.subscriptions.group_fencing import GroupSubscriptionFencer
 from liftbridge.core.metadata.groups import (
     ConsumerGroupRecord,
     GroupMemberRecord,

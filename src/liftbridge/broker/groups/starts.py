@@ -3,7 +3,7 @@
 A group's `start` applies to the partitions that a stream had when the group subscribed. Partitions that are
 added later, and a stream that is recreated while the group subscribes to it, start at their oldest message.
 Every server follows the subscriptions, so that a new coordinator decides as the old one would have.
-`api/group_starts.py` stores the positions.
+`start_writer.py` stores the positions.
 
 Invariants:
 - A member is granted a partition only once its start is stored. The exception is what it may have from an

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.mirror_sources import MirrorSource
 from liftbridge.broker.config.partition_settings import complete_settings
-from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
+from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.mirrors.errors import MirrorError, source_error
 from liftbridge.broker.mirrors.sources import OPTIONS, MirrorSourceRegistry, MirrorSourceStreamClient

@@ -28,7 +28,7 @@ import trio
 
 from liftbridge import client as lc
 from liftbridge.broker.config.partition_settings import in_effect
-from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
+from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.mirrors.creation import MirrorCreator
 from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher, PartitionEnd

@@ -19,7 +19,7 @@ from functools import partial
 import trio
 
 from liftbridge._log import RecordFilter
-from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
+from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.queues.leaders import (

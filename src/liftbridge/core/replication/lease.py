@@ -15,7 +15,7 @@ While a controller is being elected, a leader continues as long as all other in-
 confirm within the lease duration that they follow it. Unless the election is unclean, the next leader is one
 of those replicas and stops following first. After an unclean election, two leaders may act for at most the
 duration of the lease. Components that cannot tolerate this first wait for the latest metadata, as
-`broker/internal_streams/cursors.py` does. A leader that proposes its own successor may learn of the result
+`broker/cursors/store.py` does. A leader that proposes its own successor may learn of the result
 seconds later, so it gives up the lease of that partition first (`LeaderStateMachine.expect_replacement`).
 
 Invariant: a response extends the lease from the time of its request, never from its arrival. Likewise, a

@@ -17,10 +17,10 @@ from typing import NamedTuple, Protocol, TypeVar
 import trio
 from google.protobuf.message import Message
 
+from liftbridge.broker.cursors.batches import FETCH, SET, CursorBatchRouter, Results
 from liftbridge.broker.forwarding.callers import USER_AGENT
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.forwarding.relay import ResponseRelay
-from liftbridge.broker.internal_streams.cursor_batches import FETCH, SET, CursorBatchRouter, Results
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.request_coalescing import CoalescedCall

@@ -10,6 +10,8 @@ import trio
 
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.cursors.batches import CursorBatchRouter
+from liftbridge.broker.cursors.store import CursorStore
 from liftbridge.broker.groups.consume.call import (
     DEFAULT_TIMEOUT,
     HANDOVER_TIMEOUT_MS,
@@ -19,8 +21,6 @@ from liftbridge.broker.groups.consume.call import (
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, LocalHandlers
 from liftbridge.broker.groups.consume.leases import LeaseRenewer
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
-from liftbridge.broker.internal_streams.cursor_batches import CursorBatchRouter
-from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.periodic import Ticker
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import HANDOVER_LEVEL

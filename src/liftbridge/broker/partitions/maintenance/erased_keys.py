@@ -1,4 +1,4 @@
-"""Searches a log for the keys that an erasure concerns (`broker/api/erasure_answers.py`).
+"""Searches a log for the keys that an erasure concerns (`broker/erasure/answers.py`).
 
 The searches include expired and purged messages, because the files still have them. They block.
 

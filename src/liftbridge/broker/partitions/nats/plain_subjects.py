@@ -9,7 +9,7 @@ Invariant: no server publishes to a private subject before the partition leader 
 it, although servers learn of a stream edit at different times. To ensure this, leaders subscribe as
 soon as either setting has any value. The edit that first needs the private subjects stores `nats-plain`
 "off", waits for every leader to confirm its subscription, and only then makes its change. The values are
-never removed (`broker/api/stream_admin.py`).
+never removed (`broker/stream_admin/editing.py`).
 
 Tests: tests/system/server/test_server_nats_neighbour.py.
 """

@@ -22,14 +22,14 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge.broker.api.group_losses import GroupLossCounter, count_unskipped
-from liftbridge.broker.api.partition_offsets import OffsetRange
-from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
-from liftbridge.broker.internal_streams.cursors import NO_POSITION
+from liftbridge.broker.cursors.listing import StreamPartition
+from liftbridge.broker.cursors.store import NO_POSITION
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.stream_info.offsets import OffsetRange
+from liftbridge.broker.subscriptions.group_losses import GroupLossCounter, count_unskipped
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.log import Log, LogError

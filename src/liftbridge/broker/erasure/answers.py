@@ -1,4 +1,4 @@
-"""Answers the requests that the server which handles an erasure (`erasing.py`) sends to the replicas.
+"""Answers the requests that the server which handles an erasure (`handler.py`) sends to the replicas.
 
 Invariant: a server applies the metadata that the sender has before it answers.
 """

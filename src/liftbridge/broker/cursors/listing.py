@@ -13,9 +13,9 @@ from collections import defaultdict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
-from liftbridge.broker.internal_streams.cursor_index import CursorIndex
-from liftbridge.broker.internal_streams.cursor_positions import is_current, parse_key
-from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE, NO_POSITION, CursorStore
+from liftbridge.broker.cursors.index import CursorIndex
+from liftbridge.broker.cursors.positions import is_current, parse_key
+from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE, NO_POSITION, CursorStore
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM

@@ -17,11 +17,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from liftbridge.broker.api.group_losses import GroupLossCounter
 from liftbridge.broker.authz.authorizer import RpcAuthorizer, identity_of
 from liftbridge.broker.partitions.reading.subscriptions import SubscriptionRange
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.requests import PeerRequest
+from liftbridge.broker.subscriptions.group_losses import GroupLossCounter
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.net.rpc import CallContext
 from liftbridge.proto import api_pb2, cluster_pb2

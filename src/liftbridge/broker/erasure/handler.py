@@ -3,7 +3,7 @@
 An operator can call any server. That server asks the partition leader whether the offsets are committed,
 and then commits one metadata operation that lists them. Every replica erases them, including replicas
 that were down at the time (`partitions/maintenance/eraser.py`). Finally the server asks each replica for its
-progress (`erasure_answers.py`) and reports it.
+progress (`answers.py`) and reports it.
 
 A key is erased as its newest offsets, with an entry that covers the rest (`core/metadata/erasures.py`). The
 entry reaches as far as the partition has had the key or has removed any message, because backups, mirrors
@@ -31,22 +31,22 @@ from typing import NamedTuple
 import trio
 
 from liftbridge._log import hashes_of_key
-from liftbridge.broker.api.erasure_answers import (
+from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.authz.audit import log_erasure
+from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.config.partition_settings import partition_settings
+from liftbridge.broker.erasure.answers import (
     ERASE_TIMEOUT,
     ERASURE_STATE,
     FIND_KEY,
     PLAN_ERASURE,
     ErasureRequestHandler,
 )
-from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, leader_unavailable
-from liftbridge.broker.authz.access import AccessControlService
-from liftbridge.broker.authz.audit import log_erasure
-from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.partitions.maintenance.erased_keys import erased_key
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import NoResponse, answered
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_info.offsets import leader_unavailable
 from liftbridge.core.metadata.erasures import (
     EARLIER_OFFSET,
     KEPT,
@@ -71,6 +71,8 @@ from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
 
+# How long a call waits for the leader of the partition.
+LEADER_TIMEOUT = 5.0
 # A replica waits for its erasure to finish before it responds. This is the extra time allowed for the
 # response to arrive.
 RESPONSE_TIMEOUT = 2.0

@@ -22,16 +22,16 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge.broker.api.backlogs import BacklogLookup, ReaderPosition
-from liftbridge.broker.api.group_admin import owners_of, reader_position, with_unread
-from liftbridge.broker.api.partition_offsets import PartitionOffsetLookup
-from liftbridge.broker.api.stuck_groups import GroupProgress, StuckGroupDetector
-from liftbridge.broker.internal_streams.cursor_listing import (
+from liftbridge.broker.cursors.listing import (
     ClusterCursorLister,
     ConsumerGroupPositions,
     StreamPartition,
 )
-from liftbridge.broker.internal_streams.cursors import partition_of_cursor
+from liftbridge.broker.cursors.store import partition_of_cursor
+from liftbridge.broker.groups.admin import owners_of, reader_position, with_unread
+from liftbridge.broker.groups.backlogs import BacklogLookup, ReaderPosition
+from liftbridge.broker.groups.stuck import GroupProgress, StuckGroupDetector
+from liftbridge.broker.stream_info.offsets import PartitionOffsetLookup
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.metadata.state import ClusterState

@@ -1,4 +1,4 @@
-"""Stores the start positions of a consumer group, by the rules of `groups/starts.py`.
+"""Stores the start positions of a consumer group, by the rules of `starts.py`.
 
 A group that starts at new messages needs a fixed starting point even if no member has handled a message yet:
 its first member may stop at once, or never reach some of its partitions. The coordinator therefore stores a
@@ -21,11 +21,11 @@ import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsetLookup
+from liftbridge.broker.cursors.initializer import CursorInitializer
+from liftbridge.broker.cursors.listing import ClusterCursorLister, StreamPartition
+from liftbridge.broker.cursors.store import NO_POSITION, CursorStore
 from liftbridge.broker.groups.starts import StreamStart
-from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister, StreamPartition
-from liftbridge.broker.internal_streams.cursors import NO_POSITION, CursorStore
-from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
+from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.features import supported_level
 from liftbridge.core.metadata.state import ClusterState

@@ -3,11 +3,11 @@
 Each cursor is a message. Its key identifies the cursor, and the key's CRC-32 selects the partition, as in
 the clients. The newest message for a key holds its value. Compaction keeps only that one, so the size of the
 log depends on the number of cursors. A position belongs to one stream, and not to later streams with the
-same name (`cursor_positions.py`).
+same name (`positions.py`).
 
 To set cursors, the leader of their partition checks them, appends them in one write, and waits until they
 are committed under the stream's sync policy. To fetch cursors, it verifies that it still leads the partition,
-and then reads an in-memory index (`cursor_index.py`). Storing a position twice is harmless, so a write is
+and then reads an in-memory index (`index.py`). Storing a position twice is harmless, so a write is
 repeated if its outcome is unknown.
 
 Invariants:
@@ -33,17 +33,17 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from liftbridge.broker.forwarding.errors import not_leader
-from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, NotPartitionLeaderError
-from liftbridge.broker.internal_streams.cursor_index import CursorIndex, CursorsDamagedError
-from liftbridge.broker.internal_streams.cursor_positions import (
+from liftbridge.broker.cursors.group_instances import GroupInstanceIndex
+from liftbridge.broker.cursors.index import CursorIndex, CursorsDamagedError
+from liftbridge.broker.cursors.positions import (
     CursorPosition,
     encode,
     is_current,
     is_obsolete,
     new_position,
 )
-from liftbridge.broker.internal_streams.group_instances import GroupInstanceIndex
+from liftbridge.broker.forwarding.errors import not_leader
+from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, NotPartitionLeaderError
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.reading.availability import unavailable_error, wait_established
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole

@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from liftbridge.broker.api.backlogs import Backlog, ReaderPosition
-from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
-from liftbridge.broker.internal_streams.cursors import NO_POSITION
+from liftbridge.broker.cursors.listing import StreamPartition
+from liftbridge.broker.cursors.store import NO_POSITION
+from liftbridge.broker.groups.backlogs import Backlog, ReaderPosition
 
 STUCK_SECONDS = 120.0
 # A member is busy if it advances in a partition, and still lags there by this much.

@@ -19,10 +19,10 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge.broker.api.group_starts import GroupStartPositionWriter
 from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.groups.changed_groups import changed_groups
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
+from liftbridge.broker.groups.start_writer import GroupStartPositionWriter
 from liftbridge.broker.groups.starts import StreamStart, updated_starts
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.time_slices import in_slices
@@ -162,7 +162,7 @@ class GroupHeartbeatHandler:
     async def renew(self, request: LeaseRequest) -> LeaseResponse:
         """Count a heartbeat for each member, and name those whose assignment has not changed.
 
-        The others learn the reason from a heartbeat of their own (`groups/consume/leases.py`).
+        The others learn the reason from a heartbeat of their own (`consume/leases.py`).
         """
         with trio.move_on_after(CONFIRM_TIMEOUT) as confirming:
             await self._controller.wait_current()

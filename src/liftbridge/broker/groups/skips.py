@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from liftbridge.broker.api.backlogs import ReaderPosition
-from liftbridge.broker.api.partition_offsets import OffsetRange
-from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
+from liftbridge.broker.cursors.listing import StreamPartition
+from liftbridge.broker.groups.backlogs import ReaderPosition
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.stream_info.offsets import OffsetRange
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import ClearSkipsOperation
 from liftbridge.core.metadata.validation import shown

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import trio
 
-from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
+from liftbridge.broker.cursors.listing import StreamPartition
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.replicas import ReplicaManager
@@ -128,3 +128,10 @@ class PartitionOffsetLookup:
         except (OSError, LogError) as error:
             return internal_pb2.OffsetAnswer(refusal=f"{partition} cannot be searched by time: {error}")
         return internal_pb2.OffsetAnswer(offset=offset)
+
+
+def leader_unavailable(outcome: str, partition: str, leader: str) -> MetadataError:
+    """Return the error for a request that failed because a partition has no responding leader."""
+    cause = f"its leader {leader} does not answer" if leader else "nobody leads it"
+    text = f"{outcome}: {partition} cannot be asked, because {cause}; see `liftbridge cluster status`"
+    return MetadataError(Reason.FAILED_PRECONDITION, text)

@@ -22,12 +22,11 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.api.keying import StreamKeying
-from liftbridge.broker.api.stream_settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
 from liftbridge.broker.datadir.service import StorageService
+from liftbridge.broker.keys.keying import StreamKeying
 from liftbridge.broker.partitions.readiness import READY, about_partitions
 from liftbridge.broker.partitions.reading.key_reads import start_of_append
 from liftbridge.broker.partitions.replica.partition import ReplicaState
@@ -36,6 +35,8 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.dead_letters import extend_retention, follow_durability
 from liftbridge.broker.requests import TEXT, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_info.offsets import leader_unavailable
+from liftbridge.broker.stream_info.settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.core.metadata import durability
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings
@@ -392,13 +393,6 @@ class StreamAdmin:
             before = max(first, min(limit, committed))
             answer.partitions.add(partition=partition_id, first=first, before=before, leader_epoch=epoch)
         return answer
-
-
-def leader_unavailable(outcome: str, partition: str, leader: str) -> MetadataError:
-    """Return the error for a request that failed because a partition has no responding leader."""
-    cause = f"its leader {leader} does not answer" if leader else "nobody leads it"
-    text = f"{outcome}: {partition} cannot be asked, because {cause}; see `liftbridge cluster status`"
-    return MetadataError(Reason.FAILED_PRECONDITION, text)
 
 
 def _limits_of(request: cluster_pb2.PurgeStreamRequest, partition_ids: Sequence[int]) -> _PurgeLimits:

@@ -32,19 +32,19 @@ from collections.abc import Iterable
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.api.partition_offsets import Describe
-from liftbridge.broker.api.stream_admin import warn_about_overlap
-from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
+from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.forwarding.errors import not_leader
-from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.partitions.appended_copies import MAX_OFFSET_GAP, append_copies
 from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.availability import led_elsewhere_error
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_admin.editing import warn_about_overlap
+from liftbridge.broker.stream_info.offsets import Describe
+from liftbridge.broker.stream_info.settings import requested_settings
 from liftbridge.core.metadata.features import STREAM_STATE_LEVEL, check_usable
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import (
@@ -80,7 +80,7 @@ LEADER_TIMEOUT = 10.0
 # has become read-only.
 CREATE_ATTEMPTS = 5
 
-_logger = logging.getLogger(__name__)
+_logger = logging.getLogger("liftbridge.broker.api.restoring")  # JSON logs show this name
 
 
 class RestoreHandler:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from liftbridge.broker.internal_streams.cursor_positions import CursorPosition
+from liftbridge.broker.cursors.positions import CursorPosition
 
 # The memory that SQLite uses for one table.
 CACHE_BYTES = 1 << 20

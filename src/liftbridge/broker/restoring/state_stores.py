@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from liftbridge.broker.api.erasing import EraseHandler
-from liftbridge.broker.internal_streams.cursor_listing import PAGE_SIZE, ClusterCursorLister
-from liftbridge.broker.internal_streams.cursors import CursorStore
-from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
+from liftbridge.broker.cursors.initializer import CursorInitializer
+from liftbridge.broker.cursors.listing import PAGE_SIZE, ClusterCursorLister
+from liftbridge.broker.cursors.store import CursorStore
+from liftbridge.broker.erasure.handler import EraseHandler
 from liftbridge.broker.queues.store import QueueStateStore
 from liftbridge.core.metadata.features import QUEUES_LEVEL
 from liftbridge.core.metadata.model import StreamRecord

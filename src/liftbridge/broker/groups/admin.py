@@ -1,7 +1,7 @@
 """Describes consumer groups for operators, resets or deletes their positions, and skips messages.
 
 The metadata contains only groups that have members. A group without members is known by its stored positions,
-which are cursors (`internal_streams/cursor_listing.py`). The end offsets come from the partition leaders.
+which are cursors (`cursors/listing.py`). The end offsets come from the partition leaders.
 
 A reset or deletion is refused while the group has members, because they would overwrite the change with
 their own positions. The positions in a stream to which no member subscribes can be deleted at any time.
@@ -14,12 +14,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Mapping
 
-from liftbridge.broker.api.backlogs import Backlog, BacklogLookup, ReaderPosition
-from liftbridge.broker.api.group_skips import check_skippable, clear_skips
-from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsetLookup
-from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister, StreamPartition
-from liftbridge.broker.internal_streams.cursors import NO_POSITION, CursorStore
+from liftbridge.broker.cursors.listing import ClusterCursorLister, StreamPartition
+from liftbridge.broker.cursors.store import NO_POSITION, CursorStore
+from liftbridge.broker.groups.backlogs import Backlog, BacklogLookup, ReaderPosition
+from liftbridge.broker.groups.skips import check_skippable, clear_skips
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, check_ids
 from liftbridge.core.metadata.model import StreamRecord
@@ -199,7 +199,7 @@ class GroupAdmin:
         positions = dict.fromkeys(filter(is_chosen, stored), NO_POSITION)
         await clear_skips(self._controller, group, lambda where, _: is_chosen(where))
         await self._replace_positions(group, positions)
-        # With the cursors of `group_starts.py`, a later start would continue this one.
+        # With the cursors of `start_writer.py`, a later start would continue this one.
         begun, _ = await self._listing.of_cursor(BEGUN_CURSORS + group)
         await self._cursors.put_all(
             BEGUN_CURSORS + group, dict.fromkeys(filter(is_chosen, begun), NO_POSITION)

@@ -13,8 +13,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial
 
-from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
-from liftbridge.broker.internal_streams.cursors import CursorStore, finish_all, partition_of_cursor
+from liftbridge.broker.cursors.listing import StreamPartition
+from liftbridge.broker.cursors.store import CursorStore, finish_all, partition_of_cursor
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM

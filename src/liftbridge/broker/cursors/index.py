@@ -5,7 +5,7 @@ committed message, whoever wrote it. Positions that `SetCursor` has just stored 
 so normally nothing is read after startup. An index belongs to one open log; a partition that is closed and
 reopened gets a new index.
 
-Beyond `max_bytes`, the least recently used cursors are evicted to an on-disk table (`cursor_table.py`), which
+Beyond `max_bytes`, the least recently used cursors are evicted to an on-disk table (`table.py`), which
 is created on demand. A cursor that is not in memory, or was never set, therefore costs one lookup however
 long the log is.
 
@@ -31,8 +31,8 @@ from pathlib import Path
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.internal_streams.cursor_positions import CursorPosition, decode
-from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, CursorTableError
+from liftbridge.broker.cursors.positions import CursorPosition, decode
+from liftbridge.broker.cursors.table import CACHE_BYTES, CursorTable, CursorTableError
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, Log

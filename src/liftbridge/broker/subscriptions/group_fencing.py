@@ -16,7 +16,7 @@ A group that nobody has joined has no assignment. Subscriptions that name such a
 their epochs. Once a member joins, its subscriptions replace them whatever their epochs.
 
 A member that reads from a follower is checked there, and ends only subscriptions on that server. It does so
-only in groups whose members hand their partitions over (`consume/feed.py`).
+only in groups whose members hand their partitions over (`groups/consume/feed.py`).
 
 The fencing table has one entry for each open subscription of a group. Delivery works as usual, except that a
 member waits for messages in its own cancel scope.

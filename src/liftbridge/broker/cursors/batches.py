@@ -16,9 +16,9 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
-from liftbridge.broker.internal_streams.cursor_positions import CursorPosition
-from liftbridge.broker.internal_streams.cursors import Cursors, CursorStore, finish_all
+from liftbridge.broker.cursors.listing import StreamPartition
+from liftbridge.broker.cursors.positions import CursorPosition
+from liftbridge.broker.cursors.store import Cursors, CursorStore, finish_all
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError, Status

@@ -1,0 +1,1 @@
+"""The requests of operators that move leaderships and replicas."""

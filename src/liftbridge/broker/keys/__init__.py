@@ -1,0 +1,1 @@
+"""Keyed streams, in which each key has one partition."""

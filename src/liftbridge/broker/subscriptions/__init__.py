@@ -1,0 +1,1 @@
+"""Subscriptions to the partitions on this server."""
