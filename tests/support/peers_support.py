@@ -14,7 +14,6 @@ from typing import Any
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.peers import LinkToFollower, LinkToLeader, PeerLinkManager, ServerIdentity, handshake
 from liftbridge.broker.peers.call_pipe import HandshakeChannel, dial
 from liftbridge.broker.peers.model import LEVEL, PeerLinkKind
@@ -30,6 +29,7 @@ from liftbridge.native._replication import LinkedPartition
 from liftbridge.net.rpc import RpcLimits, RpcServer
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.proto import api_grpc, api_pb2
+from liftbridge.util.wakeup import Wakeup
 
 CLUSTER = uuid.UUID(int=7)
 SECRET = b"a secret of the cluster"
@@ -244,7 +244,7 @@ class _Recording:
         self.partitions: dict[Any, LinkedPartition] = {}
         self.inbox: list[Any] = []
         self.on_item: Callable[..., None] = lambda *item: None
-        self._changed = AutoResetEvent()
+        self._changed = Wakeup()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.link, name)

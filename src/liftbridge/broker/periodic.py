@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
+from liftbridge.util.wakeup import Wakeup
 
 # A multiple that is closer than this share of the interval is skipped, so that no check repeats immediately.
 _MIN_PAUSE = 0.1
@@ -36,7 +36,7 @@ class Ticker:
         self._interval = interval
         self._step = step
         self._due: OrderedDict[Callable[[], None], float] = OrderedDict()  # the earliest comes first
-        self._added = AutoResetEvent()
+        self._added = Wakeup()
 
     def add(self, callback: Callable[[], None]) -> None:
         self._due[callback] = self._next_due()

@@ -27,7 +27,6 @@ from liftbridge.broker.api.publishers import PublisherRegistry
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.service import PublishService
 from liftbridge.broker.publishing.supervisor import LaneSupervisor, failure_of
@@ -66,6 +65,7 @@ from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.wakeup import Wakeup
 
 # How long a call that has to end waits for outstanding acks. A shutdown closes all calls after one second.
 LAST_ACKS_TIMEOUT = 0.8
@@ -152,7 +152,7 @@ class PublishServicer(api_grpc.APIServicer):
         self._stopping = False
         self._waiting: set[trio.CancelScope] = set()  # see `_until_stop`
         self._publishing = 0  # open streaming calls
-        self._call_ended = AutoResetEvent()
+        self._call_ended = Wakeup()
 
     # -- the pipeline ----------------------------------------------------------------------------------
 

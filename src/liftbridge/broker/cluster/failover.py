@@ -38,7 +38,6 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster.session_state import SessionEvent
 from liftbridge.broker.cluster.verdicts import GRACE_POLLS, Condition, judge
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.metadata.forwarding import PROPOSE
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.request_coalescing import CoalescedCall
@@ -49,6 +48,7 @@ from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.replica_operations import LeaderChange
 from liftbridge.proto.internal_pb2 import ServerCondition
 from liftbridge.protocol.feature_levels import FeatureLevel
+from liftbridge.util.wakeup import Wakeup
 
 # Version 0.4.0 answers this request with the state of its disk alone, and earlier versions do not answer.
 PROVE_FITNESS = PeerRequest("storage.problem", NOTHING, TEXT)
@@ -75,7 +75,7 @@ class FailoverService(BaseServerService):
         self._cluster = services[ClusterService].cluster
         self._controller = services[ClusterService].controller
         self._proof = CoalescedCall(self._fitness.prove)
-        self.is_impaired = AutoResetEvent()
+        self.is_impaired = Wakeup()
         self._stuck_polls = 0
         self._fit_polls = GRACE_POLLS + 1  # since it was last stuck or unable to store messages
         self._cluster.requests.serve(PROVE_FITNESS, self._prove_fitness)

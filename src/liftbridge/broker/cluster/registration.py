@@ -24,7 +24,6 @@ from dataclasses import replace
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.broker_operations import Impairment, RegisterBrokerOperation, ShutdownKind
@@ -34,6 +33,7 @@ from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
+from liftbridge.util.wakeup import Wakeup
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -63,7 +63,7 @@ class BrokerRegistrationTask:
         self._is_unfit = is_unfit
         self.refusal_reason = self.wait_reason = ""
         self.impairment = Impairment.NONE
-        self._changed = AutoResetEvent()
+        self._changed = Wakeup()
         self._checked_index = 0  # up to which this broker is known to have no ISR to leave
 
     @property

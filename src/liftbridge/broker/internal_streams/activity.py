@@ -33,7 +33,6 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.config import ActivityConfig
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.internal_streams.creation import (
     InternalPartitionAccessor,
     NotPartitionLeaderError,
@@ -51,6 +50,7 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.durable_files import replace_file
+from liftbridge.util.wakeup import Wakeup
 
 # The name of the position file, in the metadata directory.
 POSITION_FILE = "activity"
@@ -84,7 +84,7 @@ class ActivityPublisher:
         self._partitions = partitions
         self._publisher = publisher
         self._waiting: deque[tuple[int, Operation]] = deque()
-        self._wakeup = AutoResetEvent()
+        self._wakeup = Wakeup()
         self._position = self._saved = ActivityPosition()
 
     def on_operation(self, index: int, operation: Operation, outcome: object) -> None:

@@ -186,10 +186,10 @@ class ReplicaLifecycle:
                         await trio.sleep_forever()
                     await self._retries.retry(partition, role.try_to_write)
                 elif (seconds := seconds_until_idle(partition)) == inf:
-                    await partition.task_wakeup.wait()
+                    await partition.task_wakeup.wait_next()
                 elif seconds > 0:
                     with trio.move_on_after(seconds):
-                        await partition.task_wakeup.wait()
+                        await partition.task_wakeup.wait_next()
                 else:
                     await self._autopause.request(partition)
         finally:
@@ -223,7 +223,7 @@ class ReplicaLifecycle:
             role.follow()
             self._set_ready(partition)
             while role.nursery is not None:
-                await partition.task_wakeup.wait()
+                await partition.task_wakeup.wait_next()
         finally:
             role.end()  # stop fetching too: a log truncation would need the cancelled nursery
 
@@ -266,7 +266,7 @@ class ReplicaLifecycle:
                         await partition.intake.subscribe_to_refuse(str(offline.problem))
                 else:
                     partition.set_ready()
-                    await partition.task_wakeup.wait()
+                    await partition.task_wakeup.wait_next()
 
     async def _reopen(self, partition: PartitionReplica) -> None:
         """Reopen a failed log, which is the only way to learn what is on disk after a failed fdatasync.

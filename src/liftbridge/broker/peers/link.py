@@ -20,12 +20,12 @@ from typing import ClassVar
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.native._replication import LinkOutput
 from liftbridge.native._wire import MessageDispatcher
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.util.exception_groups import leaves
+from liftbridge.util.wakeup import Wakeup
 
 from . import link_limits
 from .call_pipe import HandshakeChannel
@@ -62,7 +62,7 @@ class PeerLink:
         self.lost: str | None = None
         self._pipe, self._early_messages = messages.end()
         self._scope = trio.CancelScope()
-        self._due = AutoResetEvent()
+        self._due = Wakeup()
         self.output = LinkOutput(
             self._pipe.send_at_once, self._due.set, self.lose, read_cycle, self.max_queued
         )

@@ -12,8 +12,8 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.native._wire import LaneShare, ShareTable
+from liftbridge.util.wakeup import Wakeup
 
 MIB = 1 << 20
 MAX_IN_FLIGHT = 64 * MIB
@@ -26,7 +26,7 @@ class _Turns:
 
     def __init__(self) -> None:
         self.calls = 0
-        self.room = AutoResetEvent()
+        self.room = Wakeup()
         self.among_connections = trio.StrictFIFOLock()
         self.within_connection = WeakKeyDictionary[object, trio.StrictFIFOLock]()
 

@@ -21,7 +21,6 @@ import trio
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.datadir.service import StorageService
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.overtaking import NatsFlusher
 from liftbridge.broker.publishing.transport import PartTransport
@@ -35,6 +34,7 @@ from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import contained, run_contained
+from liftbridge.util.wakeup import Wakeup
 
 RETRY_DELAY = 0.02
 # The delay grows with the number of stalled lanes, so that a server that is taking over thousands of
@@ -70,7 +70,7 @@ class LaneSupervisor(LaneSupervision):
         self._pausing = services[PartitionService].pausing
         self._space = services[StorageService].space
         self._tasks = tasks
-        self._woken = AutoResetEvent()
+        self._woken = Wakeup()
         self._reported_drops = 0
         self._is_enabled = False
         lanes = self._lanes = self._publisher.router.lanes

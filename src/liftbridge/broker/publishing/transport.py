@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.peers import PeerLinkManager, PublishLink
 from liftbridge.broker.publishing.compressed_frames import FrameCompression
 from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest, RequestRouter
 from liftbridge.native._wire import FrameWriter, LaneTable, PartReceiver, PublishLane
 from liftbridge.util.containment import retrying, run_contained
+from liftbridge.util.wakeup import Wakeup
 
 PUBLISH_PARTS = PeerRequest("publish.parts", BYTES, BYTES)
 # A control link has room for 1,024 requests and 8 MiB, and heartbeats need some of it.
@@ -132,7 +132,7 @@ class PartTransport:
 
     async def _serve_request(self, frame: bytes) -> bytes:
         results: list[bytes] = []
-        arrived = AutoResetEvent()
+        arrived = Wakeup()
 
         def collect(result: bytes) -> None:
             results.append(result)

@@ -14,7 +14,6 @@ import trio
 
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.service import PublishService
 from liftbridge.broker.services import ServiceRegistry
@@ -23,6 +22,7 @@ from liftbridge.net.poller import recheck_deadlines
 from liftbridge.protocol.error_texts import with_advice
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.wakeup import Wakeup
 
 # This wait is rare, and polls so that the usual case needs no events.
 PART_POLL_INTERVAL = 0.002
@@ -41,8 +41,8 @@ class CallWakeups:
     """
 
     def __init__(self) -> None:
-        self.answers = AutoResetEvent()
-        self.progress = AutoResetEvent()
+        self.answers = Wakeup()
+        self.progress = Wakeup()
         self.reading = trio.CancelScope()
         self._latest_end = math.inf
 

@@ -14,13 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.quotas.reading import ReadThrottle
 from liftbridge.core.queues.state import WorkerCallState
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcFailedError, RpcRequest
 from liftbridge.net.rpc.budget import WaitingResponse
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.util.wakeup import Wakeup
 
 
 class WorkResponseSender:
@@ -43,9 +43,9 @@ class WorkResponseSender:
         self._request = request
         self._waiting: list[WaitingResponse] = []
         self._error: RpcFailedError | None = None
-        self._wakeup = AutoResetEvent()
+        self._wakeup = Wakeup()
         self._reader = reader
-        self._spent = AutoResetEvent()
+        self._spent = Wakeup()
         self.above_quota = False
         self._charge(0)
 

@@ -22,7 +22,6 @@ from typing import Protocol
 import trio
 
 from liftbridge._log import ErasedKeys
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetterStore, job_of, letter_of, queue_id
@@ -37,6 +36,7 @@ from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.wakeup import Wakeup
 
 # The delay before retrying after dead letters could not be stored or read.
 RETRY_DELAY = 1.0
@@ -77,7 +77,7 @@ class DeadJobManager:
 
     def __init__(self, queue: RunningQueueProtocol, dead_letters: DeadLetterStore) -> None:
         self.problem = ""
-        self.wakeup = AutoResetEvent()
+        self.wakeup = Wakeup()
         self._queue = queue
         self._core = queue.core
         self._partition = queue.partition

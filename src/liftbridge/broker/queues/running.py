@@ -25,7 +25,6 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.reading.availability import unavailable_error
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.reading.subscriptions import READ_BYTES, read_batch
@@ -52,6 +51,7 @@ from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.wakeup import Wakeup
 
 TICK_INTERVAL = 0.25
 # The delay before persisting changes that nobody waits for, such as job starts, and results that the worker
@@ -146,10 +146,10 @@ class RunningQueue:
         core.isolation.partition = fence.name.partition
         self._senders: dict[WorkerCallState, WorkResponseSender] = {}
         self._scope = trio.CancelScope()
-        self._to_read = AutoResetEvent()
-        self._to_write = AutoResetEvent()
-        self._to_poll = AutoResetEvent()
-        self._to_tick = AutoResetEvent()
+        self._to_read = Wakeup()
+        self._to_write = Wakeup()
+        self._to_poll = Wakeup()
+        self._to_tick = Wakeup()
         self._reading = False
         # The next wakeup times of the write and tick tasks. `_tick_at` is wall-clock time.
         self._write_at = self._tick_at = math.inf

@@ -17,7 +17,6 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.peers import LinkToFollower
 from liftbridge.broker.periodic import next_check
@@ -50,6 +49,7 @@ from liftbridge.net.poller import run_in_thread
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.containment import report_failure
+from liftbridge.util.wakeup import Wakeup
 
 # The maximum number of ISR changes in one operation, which brokers apply without yielding to other tasks.
 MAX_ISR_CHANGES = 128
@@ -82,7 +82,7 @@ class FollowerLink(BatchSender):
         link.receiver = self
         self.window = CatchUpWindow()
         self.early_fetches: dict[PartitionKey, tuple[LinkedPartition, FetchPosition]] = {}
-        self._woken = AutoResetEvent()
+        self._woken = Wakeup()
         self._rests_until = -math.inf
 
     def on_first_fetch(self, partition: LinkedPartition, fetch: FetchPosition) -> None:

@@ -55,7 +55,6 @@ from liftbridge.client._connections.socket_errors import (
 from liftbridge.client._connections.transport import ByteTransport, SocketTransport, connect_socket
 from liftbridge.client._connections.uplink import PROBE_PING, UplinkMonitor, Upload
 from liftbridge.client._util.background import current_clock, current_event_class, protected
-from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
     DeadlineExceededError,
     Reason,
@@ -77,6 +76,7 @@ from liftbridge.protocol.heartbeats import HEARTBEAT, HEARTBEAT_HEADER, heartbea
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
 from liftbridge.protocol.names import DELAYS_HEADER, QUEUE_SERVICE, SUBSCRIBE_METHODS
 from liftbridge.util.addresses import split_address
+from liftbridge.util.wakeup import Wakeup
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
@@ -468,7 +468,7 @@ class GrpcClientConnection:
         server and release 0.1.0 do not send that setting either."""
         self.unsupported: set[str] = set()
         """Methods that the peer has turned down. Callers use their older equivalents on this connection."""
-        self.sending = ReusableEvent()
+        self.sending = Wakeup()
         """Wakes blocked senders when bytes were sent, a window has grown or a call has ended."""
         self.on_failure: Callable[[], None] = lambda: None
         """Reports that the server is silent, unavailable or not the leader, so that another is tried."""
@@ -499,7 +499,7 @@ class GrpcClientConnection:
         self._uplink = UplinkMonitor()
         self._handshake_done = anyio.Event()
         self._has_settings = False
-        self._slot_freed = ReusableEvent()
+        self._slot_freed = Wakeup()
         self.last_received = self._now()
         """When data last arrived from the server, on the event loop's clock."""
         self._received_in_tick = 0  # bytes since the last tick of the keepalive

@@ -22,7 +22,7 @@ from typing import Protocol
 import anyio
 
 from liftbridge.client._util.background import call_when_readable, protected
-from liftbridge.client._util.wakeups import ReusableEvent
+from liftbridge.util.wakeup import Wakeup
 
 # `recv` allocates a buffer of the requested size on every call, and malloc needs an mmap for a large one. The
 # large size is therefore requested only after a read has filled the small buffer.
@@ -66,7 +66,7 @@ class SocketTransport:
         self._queued: list[bytes] = []
         self._sending = memoryview(b"")  # encrypted bytes that the socket has yet to take
         self._sending_size = 0  # the part of `unsent` that they belong to
-        self._has_queued = ReusableEvent()
+        self._has_queued = Wakeup()
         self._read_size = _SMALL_READ
         self._ended = anyio.Event()
         self._failure: BaseException | None = None

@@ -18,9 +18,9 @@ import anyio
 
 from liftbridge.client._subscribe.responses import Response, decoded
 from liftbridge.client._subscribe.subscription import OnGap
-from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.values import Gap, Message
 from liftbridge.protocol.group_partitions import OwnedPartition, Position, Tenure, cursor_before
+from liftbridge.util.wakeup import Wakeup
 
 _MAX_BYTES = 64 << 20  # a batch does not wait for more messages than fit into this
 _OVERHEAD_BYTES = 256  # of a delivery, so that the reports of a filter fill the inbox too
@@ -76,7 +76,7 @@ class Inbox:
         self._received = 0
         self._requests_and_commits = 0
         self._program_waits = False
-        self._changed = ReusableEvent()
+        self._changed = Wakeup()
         self._notices: dict[OwnedPartition, Notice] = {}
         # The position and last offset of each partition with returned messages that are not handled.
         self._returned: dict[OwnedPartition, tuple[Position, int]] = {}
@@ -91,9 +91,9 @@ class Inbox:
         self._is_busy = False  # the program is working on what was returned
         self._announced: set[OwnedPartition] = set()
         self._unhandled: set[OwnedPartition] = set()  # those in `_returned` with more than skipped offsets
-        self._waiting_readers: dict[OwnedPartition, ReusableEvent] = {}
+        self._waiting_readers: dict[OwnedPartition, Wakeup] = {}
         self._first_at_rotation: OwnedPartition | None = None
-        self.progressed = ReusableEvent()
+        self.progressed = Wakeup()
 
     # The member's side.
 
@@ -120,7 +120,7 @@ class Inbox:
         self._size += size
         self._changed.wake()
         if self.is_full:
-            room = self._waiting_readers[owned] = ReusableEvent()
+            room = self._waiting_readers[owned] = Wakeup()
             await room.wait()
 
     def rotate(self) -> None:

@@ -14,8 +14,8 @@ import math
 import anyio
 
 from liftbridge.client._publish.future import PublishFuture
-from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import LiftbridgeError
+from liftbridge.util.wakeup import Wakeup
 
 _MAX_KEPT_FAILURES = 1000  # failed futures that `flush` may still have to report
 _TIME_TO_AWAIT = 0.1  # seconds in which a program can await a failed future without causing a warning
@@ -31,7 +31,7 @@ class UnawaitedFailures:
         self._stream = stream
         self._since_flush: list[PublishFuture] = []
         self._recent: list[PublishFuture] = []  # not counted yet, because they may still be awaited
-        self._added = ReusableEvent()
+        self._added = Wakeup()
         self._unlogged_count = 0
         self._last_error: LiftbridgeError | None = None
         self._is_logging = True

@@ -19,9 +19,9 @@ from liftbridge.client._publish.producers import PartitionSendQueue
 from liftbridge.client._publish.single import lost_ack, unknown_outcome
 from liftbridge.client._publish.state import PublisherSettings
 from liftbridge.client._util.background import current_clock
-from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import LiftbridgeError, RpcError
 from liftbridge.client.values import Ack
+from liftbridge.util.wakeup import Wakeup
 
 
 class Outbox:
@@ -44,9 +44,9 @@ class Outbox:
         self.stranded_bytes = 0
         self.largest_acked = 0  # in bytes
         self.last_refusal = ""  # why the server last rejected a message; cleared by the next ack
-        self.work = ReusableEvent()  # woken when there is something to send
-        self.settled = ReusableEvent()  # woken when messages get their results
-        self.refusal = ReusableEvent()  # woken when `has_refused` becomes true
+        self.work = Wakeup()  # woken when there is something to send
+        self.settled = Wakeup()  # woken when messages get their results
+        self.refusal = Wakeup()  # woken when `has_refused` becomes true
         self.failures = UnawaitedFailures(settings.stream)
 
     def count_stranded(self, skipped: set[int]) -> None:

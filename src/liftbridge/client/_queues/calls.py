@@ -21,7 +21,6 @@ from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._connections.silence import response_limit
 from liftbridge.client._queues.holdings import PartitionJobTracker
 from liftbridge.client._util.background import protected
-from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
     NotFoundError,
     Reason,
@@ -37,6 +36,7 @@ from liftbridge.client.values import StreamInfo
 from liftbridge.proto import queue_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.names import QUEUE_SERVICE
+from liftbridge.util.wakeup import Wakeup
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -82,7 +82,7 @@ class ReconnectingWorkerCall:
         self._attempt = anyio.CancelScope()
         self._calls = 0  # the number of calls that have ended
         self._written = 0  # sequence number of the last request written to the socket
-        self._progress = ReusableEvent()
+        self._progress = Wakeup()
         self._extended_at = 0.0
 
     async def run(self) -> None:

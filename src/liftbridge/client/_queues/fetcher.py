@@ -31,7 +31,6 @@ from liftbridge.client._queues.outcomes import is_shutdown, reason_of
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._tracing.tracing import spans_of
 from liftbridge.client._util.background import ScopedTask, protected
-from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
     ClientClosedError,
     JobLostError,
@@ -42,6 +41,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import Options
 from liftbridge.client.values import StreamInfo
 from liftbridge.proto import queue_pb2
+from liftbridge.util.wakeup import Wakeup
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -94,7 +94,7 @@ class WorkerJobFetcher:
         self._waiting_since = self._batch_end = -math.inf
         self.failure: LiftbridgeError | None = None
         self._running = 0  # calls whose tasks have not ended
-        self._changed = ReusableEvent()
+        self._changed = Wakeup()
         self._closed = False
 
     @asynccontextmanager

@@ -18,8 +18,8 @@ import math
 from collections import deque
 from itertools import repeat
 
-from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.proto import queue_pb2
+from liftbridge.util.wakeup import Wakeup
 
 _MAX_CREDIT = 10_000  # the most unfinished jobs that a worker may request from one partition leader
 _MAX_FAILURES_PER_REQUEST = 200  # keeps a request below about 200 KB
@@ -89,9 +89,9 @@ class PartitionJobTracker:
         self.reserve_seconds = 1.0
         self.sequence = 0
         self.dirty = False
-        self.due = ReusableEvent()
+        self.due = Wakeup()
         self.awaiting = 0
-        self.settling = ReusableEvent()
+        self.settling = Wakeup()
         self._begun: list[JobDelivery] = []
         self._done: list[JobDelivery] = []
         self._failed: list[JobDelivery] = []

@@ -29,10 +29,10 @@ from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._subscribe.responses import Response
 from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec
 from liftbridge.client._util.background import ScopedTask, protected
-from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError, PartitionReadonlyError
 from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, Progress, StreamInfo
+from liftbridge.util.wakeup import Wakeup
 
 
 class AllPartitionsSubscription(Subscription):
@@ -55,7 +55,7 @@ class AllPartitionsSubscription(Subscription):
         self._reading: dict[int, Subscription | None] = {}  # None until subscribed
         self._behind: set[int] = set()  # with "latest_per_key", the partitions that have not caught up
         self._queue: deque[tuple[list[Response], Progress, anyio.Event]] = deque()
-        self._changed = ReusableEvent()
+        self._changed = Wakeup()
         self._read_only: PartitionReadonlyError | None = None
         self._suspended: dict[int, SubscriptionSpec] = {}  # where each read-only partition continues
 

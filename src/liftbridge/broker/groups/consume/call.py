@@ -17,7 +17,6 @@ from collections.abc import AsyncIterator
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, is_temporary
 from liftbridge.broker.groups.consume.feed import PartitionFeed
 from liftbridge.broker.groups.consume.leases import LeaseRenewer
@@ -37,6 +36,7 @@ from liftbridge.protocol.group_window import WorkWindow
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
+from liftbridge.util.wakeup import Wakeup
 
 DEFAULT_TIMEOUT = 60.0
 # The coordinator need not limit a handover, because this server ends a call that makes no progress.
@@ -93,7 +93,7 @@ class ConsumeCall:
         self._drain_deadline = math.inf
         self._awaits_reconnect = False
         self._has_closed = False  # the client has closed its side, and handles no more records
-        self._changed = AutoResetEvent()
+        self._changed = Wakeup()
         self._waiting_heartbeat = trio.CancelScope()
 
     def drain(self, timeout: float) -> None:

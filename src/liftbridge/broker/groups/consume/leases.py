@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.groups.changed_groups import changed_groups
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
@@ -31,6 +30,7 @@ from liftbridge.core.metadata.state import Outcome
 from liftbridge.proto.positions_pb2 import LeaseRequest, LeaseResponse
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.group_member import HEARTBEAT_FRACTION, LEASE_FRACTION, Member
+from liftbridge.util.wakeup import Wakeup
 
 RENEW = PeerRequest("group.renew", LeaseRequest, LeaseResponse)
 _RENEW_RETRY_DELAY = 0.25
@@ -56,7 +56,7 @@ class LeaseRenewer:
         self._requests = requests
         self._interval = consumer_timeout * LEASE_FRACTION * HEARTBEAT_FRACTION
         self._by_group: dict[str, dict[_SettledMember, None]] = {}
-        self._added = AutoResetEvent()
+        self._added = Wakeup()
         controller.subscribe(self._on_operation, self._on_snapshot)
 
     async def hold(self, member: Member) -> None:

@@ -14,7 +14,6 @@ from itertools import takewhile
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.core.metadata.validation import shown
 from liftbridge.native._replication import ResponseLedger, UncommittedResponse
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcRequest
@@ -24,6 +23,7 @@ from liftbridge.protocol.group_partitions import OwnedPartition
 from liftbridge.protocol.group_window import WorkWindow
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE
 from liftbridge.protocol.metadata_errors import invalid
+from liftbridge.util.wakeup import Wakeup
 
 
 class ResponseQueue(ResponseLedger):
@@ -41,18 +41,18 @@ class ResponseQueue(ResponseLedger):
     """
 
     window: WorkWindow
-    advanced: AutoResetEvent
-    room: AutoResetEvent
+    advanced: Wakeup
+    room: Wakeup
     _unsent: deque[EncodedGrpcMessages]
 
     def __init__(self, request: RpcRequest, member: Member, window: WorkWindow) -> None:
         now = trio.lowlevel.current_clock().current_time
-        super().__init__(request.outlet, member, window, now, AutoResetEvent(), AutoResetEvent())
+        super().__init__(request.outlet, member, window, now, Wakeup(), Wakeup())
         self.turn = trio.StrictFIFOLock()
         self.assembly = trio.Lock()
         self._request = request
         self._is_closed = False
-        self._queued = AutoResetEvent()
+        self._queued = Wakeup()
 
     @property
     def waiting_since(self) -> float | None:

@@ -17,13 +17,13 @@ from itertools import islice
 import trio
 
 from liftbridge.broker.connections.gaps import DeliveryGap, DeliveryGapTracker
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.core.metadata.features import GAPS_LEVEL
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.nats_gaps import NO_GAPS, Gap, GapRecord
 from liftbridge.core.metadata.replica_operations import GapChange, RecordGapsOperation
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.util.wakeup import Wakeup
 
 MAX_CHANGES = 512  # in one operation
 RETRY_DELAY = 0.5
@@ -42,7 +42,7 @@ class GapRecorder:
         self.tracker = tracker
         self._controller = controller
         self._pending: dict[uuid.UUID, dict[int, GapRecord]] = {}
-        self._changed = AutoResetEvent()
+        self._changed = Wakeup()
         self._committed = trio.Event()
 
     @property

@@ -18,10 +18,10 @@ from collections.abc import Sequence
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.native._wire import CopyHolder, PartitionCopier
 from liftbridge.net.nats.traces import SubjectTracer
 from liftbridge.net.sockets import ReadCycle
+from liftbridge.util.wakeup import Wakeup
 
 HOLD_SECONDS = 0.08
 EXAMINATION_INTERVAL = 0.2  # lets the partitions of a stream, which become busy one by one, share a round
@@ -36,8 +36,8 @@ class InterestWatcher(CopyHolder):
         self._tracer = tracer
         self._read_cycle = read_cycle
         self._busy: dict[PartitionCopier, None] = {}
-        self._has_busy = AutoResetEvent()
-        self._has_held = AutoResetEvent()
+        self._has_busy = Wakeup()
+        self._has_held = Wakeup()
 
     def on_busy(self, copier: PartitionCopier) -> None:
         if trio.current_time() >= copier.next_trace:

@@ -21,7 +21,6 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.events import AutoResetEvent
 from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP, SharedSubscriptions
@@ -52,6 +51,7 @@ from liftbridge.native._wire import (
     StandbyMemory,
 )
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.wakeup import Wakeup
 
 # Followers stop listening once a stream has stored this many messages, divided among its partitions, since
 # its last no-ack message, provided that `MIN_LISTENING_SECONDS` have also passed.
@@ -83,7 +83,7 @@ class IntakeRegistry:
     is_enabled: Callable[[], bool]
     watched: dict[NatsIntake, None] = field(default_factory=dict)
     quick_rounds: int = 0
-    wakeup: AutoResetEvent = field(default_factory=AutoResetEvent)
+    wakeup: Wakeup = field(default_factory=Wakeup)
 
     def poll_soon(self) -> None:
         self.quick_rounds = QUICK_ROUNDS

@@ -51,7 +51,6 @@ from liftbridge.broker.partitions.replica.problems import PartitionProblems
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies, ReplicaLog
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.partitions.replica.state import ENDED, ReplicaEvent, ReplicaState, after
-from liftbridge.broker.partitions.replica.task_wakeup import TaskWakeup
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
@@ -59,6 +58,7 @@ from liftbridge.log import LogError
 from liftbridge.log.log import Log
 from liftbridge.native._wire import ReceiveCounters, message_prefix
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.wakeup import Wakeup
 
 __all__ = ["PartitionReplica", "ReplicaState"]
 
@@ -179,7 +179,7 @@ class PartitionReplica:
         self.is_named_leader = is_named_leader
         self.predecessor = ""
         self.intake = NatsIntake(self.replica_log, intakes, is_first=is_new and is_named_leader)
-        self.task_wakeup = TaskWakeup()
+        self.task_wakeup = Wakeup()
         self._changed = changed
         self._services = services
 
