@@ -10,8 +10,8 @@ ACKED_MESSAGES = (
         [
             Edit(
                 "broker/partitions/leadership/leadership_transfer.py",
-                "return not followers.machine.lacking_acked(change.leader)",
-                "return True",
+                "not followers.machine.lacking_acked(change.leader)",
+                "True",
             )
         ],
     ),

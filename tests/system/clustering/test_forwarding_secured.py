@@ -1,4 +1,4 @@
-"""Forwarded calls have the rights, the name and the address of their client, also during an upgrade."""
+"""Forwarded calls have the rights, the name and the address of their client."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import signal
 
 import grpc
 import pytest
-import released
 from calls import TIMEOUT, create, drain, publish, refused
 from queue_calls import Worker
 from secured import Files
@@ -73,23 +72,6 @@ def readers(servers, name):
     method = servers.any_api().channel.unary_unary("/liftbridge.cluster.Cluster/DescribeReaders")
     raw = method(cluster_pb2.DescribeReadersRequest(stream=name).SerializeToString(), timeout=TIMEOUT)
     return cluster_pb2.DescribeReadersResponse.FromString(raw).subscriptions
-
-
-# Tests with their own servers come first, so that the shared ones do not run idle meanwhile.
-@pytest.mark.timeout(900)  # the released version may have to be built first
-def test_released_leader_gets_calls_with_a_token_until_it_is_upgraded(tmp_path):
-    servers = SecuredServers(tmp_path, {})
-    old, new = servers.all
-    old.environment = released.environment(released.RELEASES["0.3.0"])
-    with servers:
-        name, api = servers.stream_led_by(old), servers.files.api(new, "admin")
-        subscribe(api, name, [("authorization", f"Bearer {servers.token}")]).cancel()
-        with refused(Code.FAILED_PRECONDITION, "Server not partition leader"):
-            subscribe(api, name)
-        old.stop()
-        old.environment = {}
-        old.start()
-        until(lambda: subscribe(api, name)).cancel()
 
 
 def test_leader_knows_the_client_by_its_certificate_or_token(servers):

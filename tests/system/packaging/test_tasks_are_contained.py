@@ -22,7 +22,7 @@ UNGUARDED = {
         "broker/connections/service.py": ["self.rpc.serve", "connection.run"],
         "broker/obs/endpoint.py": ["trio.serve_listeners"],
         "broker/partitions/maintenance/cleaner.py": ["self._attempt"],
-        "broker/partitions/service.py": ["self.cleaner.run", "self.streams.run"],
+        "broker/partitions/service.py": ["self.cleaner.run", "self.replicas.run"],
         "broker/partitions/replicas.py": ["self._run_replica"],
         "broker/peers/control.py": ["self._answer_one"],
         "broker/replication/service.py": ["self.repairer.run", "self.replicator.run"],

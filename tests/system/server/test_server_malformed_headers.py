@@ -18,11 +18,9 @@ from queue_calls import Worker
 from record_batches import as_messages, read_both_ways
 from waiting import TIMEOUT
 
-from liftbridge.broker.forwarding.older_leaders import as_batches
 from liftbridge.client import sync
 from liftbridge.log import BatchBuilder, Log, LogOptions
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.names import ADDED_HEADERS
 
 # Encodings of the header `a: 1`.
@@ -160,11 +158,3 @@ def test_messages_are_copied_from_a_server_and_a_backup_of_the_older_release(tmp
         assert run_command(*words, environment=os.environ | environment).status == 0
         command(source, "restore", backup, "--as", "restored", "--subject", "restored")
         assert_contains(read_all(api, "restored"), VALID)
-
-
-@pytest.mark.parametrize("entry", [OVERLONG_TAG, OVERLONG_LENGTH, *VALID])
-def test_header_from_an_older_leader_survives_the_conversion_to_batches(entry):
-    message = api_pb2.Message(headers=dict.fromkeys(ADDED_HEADERS, b"")).SerializeToString() + field(9, entry)
-    (frame,) = as_batches(memoryview(message_frame(message)), 1000)
-    (record,) = api_pb2.RecordBatch.FromString(frame[PREFIX_SIZE:]).records
-    assert dict(record.headers) == {"a": b"1"}

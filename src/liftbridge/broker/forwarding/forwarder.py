@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
@@ -28,7 +27,6 @@ from typing import Any, TypeVar, cast
 import trio
 from google.protobuf.message import Message
 
-from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding.callers import FORWARDED, ForwardedIdentityVerifier, metadata_value
 from liftbridge.broker.forwarding.errors import CutOffError, WrongServerError
@@ -37,7 +35,7 @@ from liftbridge.broker.forwarding.redirects import RedirectPolicy
 from liftbridge.broker.forwarding.relay import ResponseRelay
 from liftbridge.broker.forwarding.upstreams import ForwardedCall, UpstreamConnectionPool
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.client.errors import RpcError, UnsupportedError
+from liftbridge.client.errors import RpcError
 from liftbridge.net.rpc import (
     CallContext,
     EncodedGrpcMessages,
@@ -46,11 +44,9 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.net.rpc.errors import relayed_error
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 from liftbridge.protocol.grpc_messages import message_frame
-from liftbridge.protocol.names import API_SERVICE, UNREACHABLE
+from liftbridge.protocol.names import UNREACHABLE
 from liftbridge.protocol.reasons import Reason
-from liftbridge.protocol.record_batches import SUBSCRIBE_BATCHES, max_batch_bytes
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -86,7 +82,6 @@ class RpcForwarder:
         self.go_subscriptions = GoClientSubscriptionRegistry(services[ClusterService].cluster, servers_at)
         self._state = services[ClusterService].controller.state
         self._detours = services[ClusterService].cluster.detours
-        self._authorizes = services[AccessControlService].authorizer is not None
         self._election_seconds = 2 * services[ClusterService].cluster.timeouts.session
         self._total = self._running = 0
 
@@ -119,10 +114,7 @@ class RpcForwarder:
             with self.go_subscriptions.forwarding(request), ResponseRelay(request, call) as responses:
                 await _send_request(call, message)
                 await responses.wait_for_response()
-                if request.context.method == SUBSCRIBE_BATCHES and call.path != SUBSCRIBE_BATCHES:
-                    await responses.stream_as_batches(max_batch_bytes(message.maxBatchBytes))
-                else:
-                    await responses.stream()
+                await responses.stream()
 
         # A context manager would cost each open subscription nearly a kilobyte.
         await self.go_subscriptions.admit(request)
@@ -228,12 +220,7 @@ class RpcForwarder:
         server = refusal.server
         if len(self._state.brokers) == 1 or (isinstance(refusal, CutOffError) and hop == server):
             return False
-        if metadata_value(context, FORWARDED) is not None and metadata_value(context, UNREACHABLE) != server:
-            return False
-        # A destination server of an earlier release ignores the forwarded identity. Without a client token,
-        # it would authorize the call with the forwarding server's certificate instead of the client's.
-        needs_certificate = self._authorizes and metadata_value(context, AUTHORIZATION) is None
-        return not (server and needs_certificate) or all(map(self.upstreams.accepts_identity, (hop, server)))
+        return metadata_value(context, FORWARDED) is None or metadata_value(context, UNREACHABLE) == server
 
     def _leader_timeout(self, context: CallContext, began: float) -> float:
         """Return how many seconds a call may wait for a leader."""
@@ -254,15 +241,6 @@ class RpcForwarder:
         if hop != server:
             # Ask the server in the middle as a client does that cannot reach the responsible one.
             context = replace(context, metadata=((UNREACHABLE, server), *context.metadata))
-        if context.method == SUBSCRIBE_BATCHES:
-            with suppress(UnsupportedError):
-                return await self._call(hop, context, encoding, relay)
-            context = replace(context, method=API_SERVICE + "Subscribe")
-        return await self._call(hop, context, encoding, relay)
-
-    async def _call(
-        self, hop: str, context: CallContext, encoding: str, relay: Callable[[ForwardedCall], Awaitable[T]]
-    ) -> T:
         async with self.upstreams.call(hop, context, encoding) as call:
             self._total += 1
             self._running += 1

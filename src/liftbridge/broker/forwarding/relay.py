@@ -23,7 +23,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Protocol
 
-from liftbridge.broker.forwarding.older_leaders import as_batches
 from liftbridge.broker.forwarding.upstreams import INITIAL_WINDOW, ForwardedCall
 from liftbridge.net.rpc import EncodedGrpcMessages, Metadata, NonblockingResponseSender, RpcRequest
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
@@ -121,21 +120,6 @@ class ResponseRelay:
                 return call.check_status()
             await call.wait(pass_at_once)
         raise self._failure
-
-    async def stream_as_batches(self, max_bytes: int) -> None:
-        """Like `stream`, but convert the messages of an older leader. Each is buffered whole."""
-        pending = bytearray()
-
-        async def convert(data: memoryview, *, is_complete: bool) -> None:
-            nonlocal pending
-            pending += data
-            if is_complete:
-                for frames in as_batches(memoryview(pending), max_bytes):
-                    await self._request.outlet.send_reserved(frames, is_complete=True)
-                pending = bytearray()
-
-        self._request.begin_response(self.headers)
-        await self.pass_to(convert)
 
     def _pass_at_once(self, outlet: NonblockingResponseSender) -> bool:
         """Offer the whole messages to `outlet`, and return False if the task has to continue."""

@@ -41,9 +41,6 @@ from liftbridge.protocol.reasons import Reason
 from liftbridge.util.addresses import split_address
 from liftbridge.util.containment import run_contained
 
-# Servers at this feature level or later accept the identity of a forwarded client. Earlier ones see a
-# forwarded call as a call from this server with the client's token.
-FORWARDING_LEVEL = 5
 # The flow-control window that each forwarded call has without a reservation (`relay.py`), in bytes.
 INITIAL_WINDOW = 64 * 1024
 # The maximum number of open plus cancelled calls on one connection. It must stay below `limits.flood.resets`:
@@ -145,11 +142,6 @@ class UpstreamConnectionPool:
         """Use a new TLS context for future connections."""
         self._tls = ssl_context
 
-    def accepts_identity(self, server: str) -> bool:
-        """Return whether a server understands the forwarded client identity of `callers.py`."""
-        broker = self._state.brokers.get(server)
-        return broker is not None and broker.feature_level >= FORWARDING_LEVEL
-
     @asynccontextmanager
     async def call(self, server: str, context: CallContext, encoding: str) -> AsyncIterator[ForwardedCall]:
         """Open a client's call at another server, and cancel it when the block exits. Raises RpcError.
@@ -174,11 +166,7 @@ class UpstreamConnectionPool:
 
     def _with_room(self, server: str) -> _UpstreamConnection | None:
         for upstream in self._open.get(server, ()):
-            if not upstream.key and self.accepts_identity(server):
-                # The connection was opened before this server learned that the other one was upgraded, so it
-                # lacks the key that is needed to forward a client's identity.
-                upstream.connection.retire()
-            elif upstream.connection.has_room(MAX_CALLS - upstream.cancelled):
+            if upstream.connection.has_room(MAX_CALLS - upstream.cancelled):
                 return upstream
         return None
 
@@ -242,7 +230,7 @@ class UpstreamConnectionPool:
         raise LinkError(f"{address} accepts connections but does not answer")
 
     async def _key_of(self, server: str) -> str:
-        key = await self._cluster.requests.ask(server, GET_KEY, None) if self.accepts_identity(server) else ""
+        key = await self._cluster.requests.ask(server, GET_KEY, None)
         if isinstance(key, NoResponse):
             raise LinkError(key.reason)
         return key

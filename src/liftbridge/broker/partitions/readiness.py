@@ -26,7 +26,7 @@ from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import internal_pb2
 
-# The answer has warnings for the user, one per line. Earlier releases send none, and ignore them.
+# The answer has warnings for the user, one per line.
 READY = PeerRequest("partitions.settled", internal_pb2.AwaitPartitions, TEXT)
 
 logger = logging.getLogger("liftbridge.cluster")

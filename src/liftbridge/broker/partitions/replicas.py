@@ -67,9 +67,8 @@ from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.range_verification import VERIFY_RANGE, verify
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, BurstLogger, in_slices
-from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBrokerOperation
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
-from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key
 from liftbridge.core.metadata.operations import DeleteStreamOperation, FinishUpgradeOperation, Operation
@@ -162,7 +161,6 @@ class ReplicaManager:
         )
         self._local: dict[uuid.UUID, LocalStream] = {}
         self._paused_readers: Counter[PartitionKey] = Counter()
-        self._replicates_paused = False  # whether all servers support replicating paused partitions
         self._outdated_intakes: set[str] = set()  # the names of their streams
         self._has_started = False  # whether the partitions from before this process have been created
         self._nursery: trio.Nursery | None = None  # None while no tasks may start
@@ -388,8 +386,6 @@ class ReplicaManager:
                     self._on_partitions_changed(stream, partition_ids)
         if isinstance(operation, FinishUpgradeOperation):
             self._update_intakes(self._state.streams)
-        if isinstance(operation, BrokerOperation):
-            self._on_brokers_changed()
 
     def on_restored(self) -> None:
         """Reconcile all local replicas with the metadata, for example after a snapshot has replaced it."""
@@ -656,8 +652,7 @@ class ReplicaManager:
         """Whether a paused partition's log must stay open for replication, erasure or `reading_paused`."""
         metadata = partition.metadata
         is_read = (partition.stream.stream_id, metadata.id) in self._paused_readers
-        needed = len(metadata.replicas) > 1 or metadata.erasures.hides_messages or is_read
-        return needed and replicates_paused(self._state.brokers.values())
+        return len(metadata.replicas) > 1 or metadata.erasures.hides_messages or is_read
 
     @contextlib.asynccontextmanager
     async def reading_paused(self, partition: PartitionReplica) -> AsyncIterator[PartitionReplica | None]:
@@ -691,19 +686,6 @@ class ReplicaManager:
                 del self._paused_readers[key]
             if (current := self.replica(key)) is not None and local.has(current):
                 self._adjust_paused(local, current)
-
-    def _on_brokers_changed(self) -> None:
-        """Start or stop replicating paused partitions, depending on whether all servers now support that."""
-        before = self._replicates_paused
-        self._replicates_paused = replicates_paused(self._state.brokers.values())
-        if self._replicates_paused != before:
-            self._spawn(self._adjust_all_paused)
-
-    async def _adjust_all_paused(self) -> None:
-        async for partition in in_slices(self):
-            local = self._local.get(partition.stream.stream_id)
-            if local is not None and local.has(partition):
-                self._adjust_paused(local, partition)
 
 
 def _max_open_logs() -> int:

@@ -9,8 +9,6 @@ Invariants:
 - A detour has one server in the middle, which uses only its own link. Requests cannot circle.
 - A request is sent once, and its sender learns whether it may have had an effect, as on a direct link.
 - Raft, heartbeats and replication take no detour, so sessions, leases and the ISR reflect the real links.
-- Only the sender and the server in the middle need to know detours. Older servers decline `REACHED`, and are
-  therefore never in the middle.
 
 Tests: tests/broker/requests/test_detours.py, tests/virtual/test_virtual_detours.py.
 """

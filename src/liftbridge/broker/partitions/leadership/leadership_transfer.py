@@ -54,7 +54,6 @@ from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
@@ -185,14 +184,10 @@ class LeadershipTransfer:
 
     def _is_handed_over(self, change: LeaderChange) -> bool:
         """Whether the successor has every message of the partition that may have been acked."""
-        key = change.stream_id, change.partition
-        if (followers := self._led.get(key)) is not None:
-            return not followers.machine.lacking_acked(change.leader)
         # A replica that is about to lead could ack messages before the change is applied, and one that has
-        # failed withdraws by itself. Only older releases keep the logs of a paused partition closed.
-        partition = self._partition(change)
-        is_paused = partition is not None and partition.paused
-        return is_paused and not replicates_paused(self._controller.state.brokers.values())
+        # failed withdraws by itself.
+        followers = self._led.get((change.stream_id, change.partition))
+        return followers is not None and not followers.machine.lacking_acked(change.leader)
 
     async def wait_handed_over(self, changes: Sequence[LeaderChange]) -> None:
         """Wait until the successors have all acked messages. The partitions must be in a `Handover`."""

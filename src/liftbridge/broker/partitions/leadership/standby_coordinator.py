@@ -43,7 +43,6 @@ from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.features import STANDBY_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.replication.nats_intake import HOLDING, LEADING, IntakeState
 from liftbridge.native._wire import StandbyMemory
@@ -86,9 +85,8 @@ class StandbyCoordinator:
         self._connection = connections.streams
         self.intakes = IntakeRegistry(
             StandbyMemory(max_bytes),
-            SharedSubscriptions(self._connection, self.is_enabled),
+            SharedSubscriptions(self._connection, is_enabled=max_bytes > 0),
             GapRecorder(cluster_service.controller, connections.gaps),
-            self.is_enabled,
         )
         self._anchors = SubjectAnchors(
             self._connection,
@@ -112,9 +110,6 @@ class StandbyCoordinator:
     def complete_count(self) -> int:
         """The number of followers here that could lead without a gap."""
         return sum(each.complete_standby is not None for each in self.intakes.watched)
-
-    def is_enabled(self) -> bool:
-        return self.intakes.memory.limit > 0 and self._state.in_effect(STANDBY_LEVEL)
 
     def notices(self) -> Iterator[str]:
         """Yield a warning for each reason why followers cannot protect a stream's plain messages."""
@@ -320,7 +315,6 @@ class StandbyCoordinator:
             while not has_caught_up():  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
             if (standby := partition.intake.complete_standby) is not None:
-                standby.fetched_at = trio.current_time()
                 buffer = standby.buffer
                 if question.max_bytes and not question.position:
                     standby.prepare_replay()
@@ -361,8 +355,6 @@ class StandbyCoordinator:
     async def _answer_checkpoint(self, question: standby_pb2.Partitions) -> standby_pb2.Partitions:
         answer = standby_pb2.Partitions(nats_server=self._connection.server_name)
         self._nats_servers[question.broker] = question.nats_server
-        if not self._state.in_effect(STANDBY_LEVEL):
-            return answer  # this server does not mark the records of no-ack messages yet
         try:
             await self._connection.flush()
         except NatsUnavailableError:

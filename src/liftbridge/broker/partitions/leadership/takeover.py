@@ -146,7 +146,9 @@ class Takeover:
             return Predecessor.JOINABLE, offer.group
         # If the previous leader's log is longer than ours, its extra messages must be stored before the ones
         # that it holds, and only a listener can supply them.
-        if not self._standbys.is_enabled() or (intake.has_listeners and offer.next_offset > log.next_offset):
+        if not self._standbys.intakes.may_listen or (
+            intake.has_listeners and offer.next_offset > log.next_offset
+        ):
             return Predecessor.GONE, ""
         await self._standbys.nats_paths.drain.ask()
         return Predecessor.SEPARATE, ""

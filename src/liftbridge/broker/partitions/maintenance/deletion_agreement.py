@@ -2,8 +2,6 @@
 
 `core/metadata/deletions.py` has the rules. The cleaner calls `advance` after each compaction on a leader.
 
-Invariant: nothing is agreed until the upgrade to this version is finished.
-
 Tests: tests/virtual/test_virtual_deletions.py.
 """
 
@@ -23,7 +21,6 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.requests import PeerRequest, RequestRouter, answered
 from liftbridge.broker.services import ServerProblem
 from liftbridge.core.metadata.deletions import CompactionReport, next_agreement
-from liftbridge.core.metadata.features import DELETIONS_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.stream_operations import AgreeOnDeletionsOperation
@@ -82,7 +79,7 @@ class DeletionCoordinator:
             next_agreement, before, deletions_end, retention_ns=retention, announced_ns=announced
         )
         own_proposal = decide([own], slowest_ns=now)
-        if own_proposal is None or not self._controller.state.in_effect(DELETIONS_LEVEL):
+        if own_proposal is None:
             return
         if len(metadata.isr) < len(metadata.replicas):
             self._held_back.add(key)

@@ -1,7 +1,7 @@
 """Reports the gaps of this server's partitions, and records them in the metadata.
 
 `core/metadata/nats_gaps.py` defines the record. Changes are kept here until the controller has committed
-them. During a rolling upgrade, they wait until the upgrade is finished.
+them.
 
 Invariant: a partition's record is the one in the metadata, merged with the change that waits here.
 
@@ -18,7 +18,6 @@ import trio
 
 from liftbridge.broker.connections.gaps import DeliveryGap, DeliveryGapTracker
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.core.metadata.features import GAPS_LEVEL
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.nats_gaps import NO_GAPS, Gap, GapRecord
 from liftbridge.core.metadata.replica_operations import GapChange, RecordGapsOperation
@@ -43,12 +42,7 @@ class GapRecorder:
         self._controller = controller
         self._pending: dict[uuid.UUID, dict[int, GapRecord]] = {}
         self._changed = Wakeup()
-        self._committed = trio.Event()
-
-    @property
-    def is_replicated(self) -> bool:
-        """Whether changes reach the other servers."""
-        return self._controller.state.in_effect(GAPS_LEVEL)
+        self._committed = Wakeup()
 
     def record_of(self, stream: StreamRecord, partition: PartitionRecord) -> GapRecord:
         pending = self._pending.get(stream.stream_id, {}).get(partition.id)
@@ -71,12 +65,11 @@ class GapRecorder:
 
         A listener that is elected afterwards knows that it must not store them.
         """
-        while self.is_replicated and self._pending.get(stream.stream_id, {}).get(partition_id, NO_GAPS).skips:
+        while self._pending.get(stream.stream_id, {}).get(partition_id, NO_GAPS).skips:
             await self._committed.wait()
 
     async def run(self) -> None:
         """Commit the changes, until cancelled."""
-        await self._controller.wait_until(lambda: self.is_replicated)
         while True:
             while not self._pending:
                 await self._changed.wait()
@@ -100,8 +93,7 @@ class GapRecorder:
                 del records[change.partition]
             if not records:
                 self.forget_stream(change.stream_id)
-        self._committed.set()
-        self._committed = trio.Event()
+        self._committed.wake()
 
 
 def shown_gap(stream: StreamRecord, partition: PartitionRecord, gap: Gap) -> DeliveryGap:

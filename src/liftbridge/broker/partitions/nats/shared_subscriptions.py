@@ -73,7 +73,7 @@ def _new_group(stream_id: uuid.UUID) -> str:
 class SharedSubscriptions:
     """Creates the subscriptions of replicas, which are shared if `is_enabled` and their stream allows it."""
 
-    def __init__(self, connection: NatsConnection, is_enabled: Callable[[], bool]) -> None:
+    def __init__(self, connection: NatsConnection, *, is_enabled: bool) -> None:
         self._connection = connection
         self._is_enabled = is_enabled
         self._streams: dict[uuid.UUID, _StreamSubscriptions] = {}
@@ -87,7 +87,7 @@ class SharedSubscriptions:
             stream.shares_subjects
             and len(stream.partitions) > 1
             and not (stream.group or is_joined)
-            and self._is_enabled()
+            and self._is_enabled
         ):
             return _Member(self._streams, replica, self._connection, spawn, group, sink)
         return NatsSubscriptions(self._connection, spawn, group, sink, is_balanced=bool(stream.group))

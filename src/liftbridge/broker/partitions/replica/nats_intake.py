@@ -15,7 +15,6 @@ Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cl
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -72,7 +71,6 @@ class IntakeRegistry:
     """What the intakes of a server share.
 
     Attributes:
-        is_enabled: whether the configuration and the cluster's feature level allow listening.
         watched: the intakes with a standby or an open gap, which the `StandbyCoordinator` polls.
         quick_rounds, wakeup: set by `poll_soon` to make the coordinator poll early.
     """
@@ -80,10 +78,14 @@ class IntakeRegistry:
     memory: StandbyMemory
     shared: SharedSubscriptions
     gaps: GapRecorder
-    is_enabled: Callable[[], bool]
     watched: dict[NatsIntake, None] = field(default_factory=dict)
     quick_rounds: int = 0
     wakeup: Wakeup = field(default_factory=Wakeup)
+
+    @property
+    def may_listen(self) -> bool:
+        """Whether the configuration allows followers to listen."""
+        return self.memory.limit > 0
 
     def poll_soon(self) -> None:
         self.quick_rounds = QUICK_ROUNDS
@@ -153,21 +155,13 @@ class NatsIntake:
         metadata = self.replica.metadata
         is_replicated = len(metadata.replicas) > 1 or self.state is IntakeState.LISTENING
         is_excluded = metadata.readonly or metadata.paused or self.replica.stream.group
-        return self.gets_no_ack and is_replicated and not is_excluded and self._registry.is_enabled()
+        return self.gets_no_ack and is_replicated and not is_excluded and self._registry.may_listen
 
     @property
     def may_listen(self) -> bool:
-        """Whether the replicas listen, and this one leads or could be elected.
-
-        Below the feature level that records gaps, a listener cannot learn that its leader has stopped waiting
-        for it. Only in-sync replicas may listen then.
-        """
-        metadata = self.replica.metadata
+        """Whether the replicas listen, and this one leads or could be elected."""
         own = self.replica.services.replicator.broker
-        is_candidate = (
-            metadata.is_candidate(own) if self._registry.gaps.is_replicated else own in metadata.isr
-        )
-        return is_candidate and self.has_listeners
+        return self.replica.metadata.is_candidate(own) and self.has_listeners
 
     @property
     def is_subscribed(self) -> bool:
@@ -422,10 +416,9 @@ class NatsIntake:
                 self.unsubscribe()
 
     def appended(self, received: ReceivedBatches, count: int) -> None:
-        if self.state is IntakeState.LISTENING and (standby := self.standby) is not None:
-            may_have_skipped = not self._registry.gaps.is_replicated and standby.may_be_given_up
-            if may_have_skipped or not standby.match(received, count):
-                self.unsubscribe()
+        standby = self.standby
+        if self.state is IntakeState.LISTENING and standby is not None and not standby.match(received, count):
+            self.unsubscribe()
 
     def truncated(self) -> None:
         if self.standby is not None:

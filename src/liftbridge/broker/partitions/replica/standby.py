@@ -11,7 +11,6 @@ Tests: tests/virtual/test_virtual_standby.py.
 
 from __future__ import annotations
 
-import math
 import sys
 
 import trio
@@ -23,8 +22,6 @@ from liftbridge.native._wire import StandbyBuffer, StandbyMemory
 
 # How many of the newest messages a new leader checks to find out whether the stream gets no-ack messages.
 EXAMINED_MESSAGES = 100
-# The minimum time for which a leader waits for an in-sync listener, in seconds.
-MIN_LISTENER_TIMEOUT = 10.0
 
 
 class Standby:
@@ -38,7 +35,6 @@ class Standby:
         alignment_generation: increases when this leader may have stored messages twice, or has skipped some.
         listeners: on a leader, when each replica last asked for a checkpoint.
         complete_listeners: the listeners whose standbys are complete.
-        fetched_at: on a follower, when its leader last fetched messages from it.
         held_since: on a leader, a time before the arrival of all held messages, in ns since the epoch.
     """
 
@@ -51,7 +47,6 @@ class Standby:
         self.alignment_generation = 0
         self.listeners: dict[str, float] = {}
         self.complete_listeners: set[str] = set()
-        self.fetched_at = -math.inf
         self.held_since = 0
         self._covered_until: float | None = None
         self._position_at_hold = 0
@@ -86,14 +81,6 @@ class Standby:
             return False
         self.buffer.add_records(fingerprints, self._replica.log.next_offset)
         return True
-
-    @property
-    def may_be_given_up(self) -> bool:
-        """Whether the leader may have stopped waiting for this listener."""
-        proven = self.state.covered_until
-        return (
-            proven is not None and trio.current_time() >= max(proven, self.fetched_at) + MIN_LISTENER_TIMEOUT
-        )
 
     def commit(self) -> tuple[int, int] | None:
         """Drop the committed messages. Returns the period of any messages that the leader has missed."""

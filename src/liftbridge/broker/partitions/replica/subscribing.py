@@ -57,7 +57,6 @@ def listening_rules(replica: ReplicaLog) -> tuple[object, ...]:
         settings.check_offsets,
         metadata.readonly_times,
         metadata.gaps.skips,
-        replica.services.paths.copies.marks_shared,
         replica.services.answering.shared_acks(stream, metadata.id),
     )
 
