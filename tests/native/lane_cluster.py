@@ -30,10 +30,8 @@ class Server(wire.LaneSupervision):
         self.read_cycle = wire.ReadCycle()
         self.nats = upstream()
         self.copies = Copies(self.read_cycle, self.nats)
-        self.copies.enabled = True
         self.route = wire.StreamRoute(b"s", b"s", partitions, False, stream_id=STREAM_ID)
         self.table = wire.RouteTable(self.copies)
-        self.table.has_stream_numbers = True
         self.table.put(self.route)
         self.router = wire.AckRouter(b"ack")
         self.lanes = self.router.lanes

@@ -16,12 +16,10 @@ from liftbridge.native._wire import (
     KeyRouterSink,
     MessageCollectingSink,
     NatsParser,
-    NatsRepublishBuffer,
     StandbyBuffer,
     StandbyMemory,
     StandbyMode,
 )
-from liftbridge.net.sockets import ReadCycle, SendBuffer
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import partition_of_key
 
@@ -189,7 +187,7 @@ def test_duplicate_does_not_leave_a_stale_value(pair):
         ({}, True),
         ({"ackInbox": "a", "ackPolicy": api_pb2.NONE}, True),
         ({"ackInbox": "a"}, False),
-        ({"subject": "foo"}, False),
+        ({"subject": "foo", "stream": "orders"}, False),
     ],
 )
 def test_envelopes_are_held_only_if_no_publisher_would_retry(pair, fields, is_held):
@@ -202,10 +200,8 @@ def test_envelopes_are_held_only_if_no_publisher_would_retry(pair, fields, is_he
 
 
 def share_subjects(pair, *, has_rival=False):
-    """Let both sinks behave as at feature level 8."""
+    """Tell both sinks whether a second stream acks the envelopes that name no stream."""
     for receiver in (pair.leader, pair.listener):
-        copies = receiver.sink.copies = NatsRepublishBuffer(cycle := ReadCycle(), SendBuffer(cycle))
-        copies.enabled = copies.marks_no_ack = copies.marks_shared = True
         receiver.sink.shares_envelope_acks = has_rival
 
 
@@ -240,13 +236,11 @@ def set_awaited(sink, rule, is_awaited):
     """Change one of the rules that decide whether a message from `with_inbox` is awaited."""
     if rule == "second stream":
         sink.shares_envelope_acks = not is_awaited
-    elif rule == "feature level":
-        sink.copies.marks_shared = not is_awaited
     else:
         setattr(sink, rule, is_awaited)
 
 
-@pytest.mark.parametrize("rule", ["second stream", "feature level", "check_offsets"])
+@pytest.mark.parametrize("rule", ["second stream", "check_offsets"])
 @pytest.mark.parametrize("was_awaited", [False, True])
 @pytest.mark.parametrize("modes", [("HOLD_ALL", "RECORD"), ("RECORD", "HOLD_ALL"), ("RECORD", "LEAD")])
 def test_two_copies_of_a_message_match_although_its_kind_has_changed(pair, rule, was_awaited, modes):

@@ -71,11 +71,10 @@ def test_truncated_quotation_is_still_a_quotation():
     [
         ("no known metadata leader", Reason.PUBLISH_AGAIN, "PUBLISH_AGAIN"),
         ("no known metadata leader", "OF_A_NEWER_SERVER", "OF_A_NEWER_SERVER"),
-        ("no known metadata leader", "", "NO_CONTROLLER"),
-        ("x" * 2000 + "; publish again", "", "PUBLISH_AGAIN"),  # the text is truncated, the reason is not
+        ("x" * 2000, Reason.PUBLISH_AGAIN, "PUBLISH_AGAIN"),  # the text is truncated, the reason is not
         ("anything else", "", "INTERNAL"),
     ],
-    ids=["given", "unknown", "derived", "truncated", "none"],
+    ids=["given", "unknown", "truncated", "none"],
 )
 def test_client_gets_the_reason_from_the_trailer(text, given, received):
     block = headers.trailers_only(relayed_error(StatusCode.INTERNAL.value, text, given).status)

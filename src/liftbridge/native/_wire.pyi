@@ -100,9 +100,6 @@ class NatsRepublishBuffer:
     waiters: dict[PartAppender, None]
     is_urgent: bool
     overdue_at: float
-    enabled: bool
-    marks_no_ack: bool
-    marks_shared: bool
     generation: Final[int]
     count: Final[int]
     size: Final[int]
@@ -163,7 +160,6 @@ class PartitionSink(SubscriptionSink):
     batch_has_no_ack: bool
     shares_envelope_acks: bool
     shares_json_acks: bool
-    copies: NatsRepublishBuffer | None
     builder: BatchBuilder
     leader_acks: AckQueue
     commit_acks: AckQueue
@@ -344,7 +340,6 @@ class StreamRoute:
 class PermittedRoutes: ...
 
 class RouteTable:
-    has_stream_numbers: bool
     may_be_stale: bool
     retentions: dict[bytes, int] | None
     version: int

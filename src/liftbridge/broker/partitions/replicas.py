@@ -233,7 +233,6 @@ class ReplicaManager:
         await trio.to_thread.run_sync(self._files.prepare)
         async with trio.open_nursery() as self._nursery:
             try:
-                self._paths.enable(self._state)
                 async for stream in in_slices(self._state.streams.values()):
                     if (current := self._state.stream_by_id(stream.stream_id)) is not None:
                         self._on_stream_changed(current)
@@ -363,7 +362,6 @@ class ReplicaManager:
 
     def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         """Handle an operation that the controller has applied."""
-        self._paths.enable(self._state)
         if isinstance(operation, DeleteStreamOperation):
             assert isinstance(outcome, StreamRecord), outcome
             if outcome.stream_id in self._local:
@@ -389,7 +387,6 @@ class ReplicaManager:
 
     def on_restored(self) -> None:
         """Reconcile all local replicas with the metadata, for example after a snapshot has replaced it."""
-        self._paths.enable(self._state)
         for stream_id, local in list(self._local.items()):
             if self._state.stream_by_id(stream_id) is None and not local.deleted:
                 self._on_stream_deleted(stream_id, known=stream_id in self._state.deleted_ids)

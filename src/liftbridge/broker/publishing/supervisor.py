@@ -1,7 +1,6 @@
 """Tells the lanes (`native/wire/lanes.pxi`) where their leaders are, and when to retry or give up.
 
-Messages go through NATS instead (`through_nats.pxi`) in a load-balance group, where NATS chooses the stream,
-and while the cluster has a server before 0.7.0.
+Messages go through NATS instead (`through_nats.pxi`) in a load-balance group, where NATS chooses the stream.
 
 Invariant: every part is answered or fails within `FailureDetectionTimeouts.publish_response`, unless its
 unary call has a later deadline.
@@ -25,7 +24,6 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.overtaking import NatsFlusher
 from liftbridge.broker.publishing.transport import PartTransport
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.features import LANES_LEVEL, MARKS_LEVEL, supported_level
 from liftbridge.core.metadata.impairments import better_leaders
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
@@ -72,7 +70,6 @@ class LaneSupervisor(LaneSupervision):
         self._tasks = tasks
         self._woken = Wakeup()
         self._reported_drops = 0
-        self._is_enabled = False
         lanes = self._lanes = self._publisher.router.lanes
         lanes.supervisor = self
         self._receiver = PartReceiver(self._publisher.routes, lanes, self._space)
@@ -88,13 +85,9 @@ class LaneSupervisor(LaneSupervision):
         """Make all lanes locate their leaders again, because the metadata or a link has changed."""
         state = self._state
         brokers = state.brokers
-        self._is_enabled = state.in_effect(MARKS_LEVEL) and supported_level(brokers.values()) >= LANES_LEVEL
-        self._publisher.routes.has_stream_numbers = state.in_effect(LANES_LEVEL)
         self._lanes.carries_inboxes = state.in_effect(FeatureLevel.FORWARDED_INBOXES)
         self._publisher.routes.may_be_stale = len(brokers) > 1
-        self._transport.close_links(
-            lambda server: self._is_enabled and server in brokers and brokers[server].alive
-        )
+        self._transport.close_links(lambda server: server in brokers and brokers[server].alive)
         self._lanes.version += 1
         if self._lanes:
             self.wake()
@@ -111,7 +104,7 @@ class LaneSupervisor(LaneSupervision):
             leader = partition.leader or (self._own if lane.partition in lane.route.appenders else "")
             if stream.name == ACTIVITY_STREAM and leader != self._own:
                 leader = ""  # a resent event could follow newer ones of the next leader
-            lane.via_nats = not self._is_enabled or bool(stream.group)
+            lane.via_nats = bool(stream.group)
             lane.twins = self._publisher.paths.twins(stream, lane.partition)
             lane.is_numbered = partition.replicas != (self._own,)
         writer = self._receiver if leader == self._own else self._link_writer(leader, stream)
@@ -250,8 +243,6 @@ class LaneSupervisor(LaneSupervision):
             lane.fail_queued("the partition was paused")
         elif stream.name == ACTIVITY_STREAM and not lane.leader:
             lane.fail_queued("the next leader publishes the events that its log lacks")
-        elif not self._is_enabled and lane.leader != self._own:
-            lane.fail_queued("a server of the cluster was rolled back")
         elif lane.leader and lane.writer is None:
             self._transport.retry_without_link(lane, self._timeouts.publish_response)
             return

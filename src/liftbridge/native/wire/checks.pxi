@@ -25,12 +25,7 @@ cdef bytes check_batch(const DecodedRequest* common, size_t count):
     return invalid_request(b"a batch has 1 to %d messages, not %d; nothing was stored" % (MAX_BATCH_MESSAGES, count))
 
 
-cdef bytes check_stream_number(const DecodedRequest* request, StreamRoute route, RouteTable table):
-    if not table.has_stream_numbers:
-        return invalid_request(
-            b"a message with a producer number has to name its partition until the upgrade of the cluster is "
-            b"finished; `liftbridge cluster upgrade finish` does that",
-        )
+cdef bytes check_stream_number(const DecodedRequest* request, StreamRoute route):
     if route.group or request.inbox_length or request.policy == POLICY_NONE:
         return invalid_request(
             b"a message with a producer number has to name its partition if it has an ackInbox or the ack policy NONE, "

@@ -26,9 +26,6 @@ cdef class NatsRepublishBuffer:
     cdef public bint is_urgent  # whether a confirmation is needed now
     cdef object clock
     cdef public double overdue_at  # from when NATS counts as slow to confirm, on `clock`
-    cdef public bint enabled  # whether all servers of the cluster understand copy marks
-    cdef public bint marks_no_ack  # whether they all understand the mark in records (no_ack.h)
-    cdef public bint marks_shared  # and expect it on the messages that another stream acks
     cdef readonly uint64_t generation  # incremented when the NATS connection is lost
     cdef readonly uint32_t count  # how many copies wait for their confirmation
     # The numbers of all copies, of resent copies, and of copies dropped as too large for NATS.

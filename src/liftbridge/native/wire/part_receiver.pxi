@@ -93,7 +93,7 @@ cdef class PartAppender:
         confirm,
     ):
         self.table = table
-        self.copies = sink.copies = table.copies
+        self.copies = table.copies
         self.copier = copier
         self.sink = sink
         self.admits = sink.owner.admits

@@ -12,7 +12,6 @@ cdef class PartitionSink(SubscriptionSink):
     cdef SubscriptionSink router
     cdef DeduplicationState deduplication
     cdef PendingParts parts
-    cdef public NatsRepublishBuffer copies  # says what all servers understand
     cdef public StandbyBuffer standby  # is offered each message first (standby.pxi)
     cdef public object on_no_ack  # is called once, for the next no-ack message that is stored
     cdef readonly bint batch_has_no_ack

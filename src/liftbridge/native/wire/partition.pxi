@@ -194,10 +194,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef inline bint is_from_predecessor(self, const IncomingMessage* message, const Delivery* raw) noexcept nogil:
         if message.envelope.mark != NULL:
             return memcmp(message.envelope.mark, self.predecessor_id, 16) == 0
-        return self.header_size and is_plain_copy(
-            self.predecessor_id + 16, message.subject, message.subject_length, raw.data + self.header_size,
-            raw.size - self.header_size, self.header_size,
-        )
+        return self.header_size and is_plain_copy(self.predecessor_id + 16, raw.data, self.header_size)
 
     @property
     def holding(self) -> bool:
@@ -266,9 +263,7 @@ cdef class PartitionSink(SubscriptionSink):
         if self.is_private(subject, subject_length):
             subject += self.private_length
             subject_length -= self.private_length
-        elif self.header_size and self.private_length and is_plain_copy(
-            self.plain_data, subject, subject_length, payload, payload_length, self.header_size
-        ):
+        elif self.header_size and self.private_length and is_plain_copy(self.plain_data, delivery.data, self.header_size):
             return 0
         message.subject = subject
         message.subject_length = subject_length
@@ -334,13 +329,12 @@ cdef class PartitionSink(SubscriptionSink):
             or conditions.message_id.value_length or conditions.unsupported.value_length
         ):
             return False
-        if self.copies is not None and self.copies.marks_shared and not self.is_addressed(envelope):
+        if not self.is_addressed(envelope):
             return not wants_ack or self.is_acked_elsewhere(message)
-        # All servers have to agree, and version 0.6.0 knows only of those that a program publishes on NATS itself.
+        # Of the messages that name this stream, only those count that a program has published on NATS itself.
         return not (
-            wants_ack or (envelope.json and message.reply_length) or envelope.relayed or envelope.mark != NULL
-            or envelope.numbered.producer or envelope.append.events or envelope.append.conditional
-            or (self.key_tokens and envelope.stream_length)
+            wants_ack or envelope.relayed or envelope.numbered.producer or envelope.append.events
+            or envelope.append.conditional or self.key_tokens
         )
 
     cdef inline bint is_acked_elsewhere(self, const IncomingMessage* message) noexcept nogil:
@@ -363,10 +357,7 @@ cdef class PartitionSink(SubscriptionSink):
         """Return who has published a message that NATS has delivered."""
         if message.envelope.relayed:
             return SOURCE_OTHER_STREAM if self.is_for_another(&message.envelope) else SOURCE_GRPC
-        if is_any_plain_copy(
-            message.subject, message.subject_length, raw.data + self.header_size, raw.size - self.header_size,
-            self.header_size,
-        ):
+        if is_any_plain_copy(raw.data, self.header_size):
             return SOURCE_OTHER_STREAM
         return SOURCE_NATS
 
@@ -431,8 +422,7 @@ cdef class PartitionSink(SubscriptionSink):
         return self.is_full()
 
     cdef inline int mark_as_no_ack(self, size_t start) except -1 nogil:
-        if self.copies is None or self.copies.marks_no_ack:
-            mark_no_ack(self.builder.buf + start)
+        mark_no_ack(self.builder.buf + start)
         self.batch_has_no_ack = True
         if self.on_no_ack is not None:
             with gil:
@@ -508,9 +498,8 @@ cdef class PartitionSink(SubscriptionSink):
         cdef ProducerNumber* numbered = &message.envelope.numbered
         cdef const Refusal* refusal = NULL
         cdef int64_t place
-        # A temporary refusal leaves the number to a retry. During an upgrade, a replica on an older release would treat
-        # a batch with numbers as corrupt.
-        if self.readonly or self.keeping or (self.copies is not None and not self.copies.enabled):
+        # A temporary refusal leaves the number to a retry.
+        if self.readonly or self.keeping:
             numbered.producer = 0
             return False
         place = self.deduplication.find_number(numbered.producer, numbered.number)
@@ -689,9 +678,7 @@ cdef class PartitionSink(SubscriptionSink):
         """Prepare to store the NATS copy of a message that another partition stored directly. That partition may belong
         to a stream of the same name in another cluster."""
         envelope.stream_length = 0
-        # Deduplicate by sequence number only if all servers are new enough to support that.
-        if self.copies is not None and self.copies.enabled:
-            number_copy(envelope.mark, &envelope.numbered)
+        number_copy(envelope.mark, &envelope.numbered)
 
     cdef int check_conditions(self, PublishConditions* conditions, int64_t offset) noexcept nogil:
         """Check a JetStream publisher's `Nats-Expected-` headers against the last stored message, at `offset - 1`."""

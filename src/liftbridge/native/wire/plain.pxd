@@ -21,12 +21,7 @@ cdef struct PlainMessage:
 cdef Py_ssize_t plain_block_size(const PlainMessage* message, size_t marks_length) noexcept nogil
 # Append the HPUB command of a plain copy. `marks` has the mark of each stream that stores the envelope.
 cdef int put_plain(ByteBuffer* b, bytes subject, bytes marks, const PlainMessage* message, size_t block_size) except -1
-# Return whether a NATS message is a plain copy with the mark of any stream.
-cdef bint is_any_plain_copy(
-    const uint8_t* subject, size_t subject_length, const uint8_t* value, size_t value_length, size_t block_size,
-) noexcept nogil
-# Return whether a NATS message is a plain copy with this mark. Its header block precedes its value.
-cdef bint is_plain_copy(
-    const uint8_t* mark, const uint8_t* subject, size_t subject_length, const uint8_t* value, size_t value_length,
-    size_t block_size,
-) noexcept nogil
+# Return whether the header block of a NATS message is that of a plain copy with this mark.
+cdef bint is_plain_copy(const uint8_t* mark, const uint8_t* block, size_t block_size) noexcept nogil
+# Return whether it is that of a plain copy with the mark of any stream.
+cdef bint is_any_plain_copy(const uint8_t* block, size_t block_size) noexcept nogil

@@ -12,7 +12,7 @@
 # unchanged, whereas client libraries strip the whitespace around a value. This needs no state, so it also holds for a
 # new leader and for a resent copy.
 #
-# The checksum is for release 0.4.0, whose leaders recognize copies by it, and whose copies end after it.
+# No server checks the checksum. It stays because subscribers see the header, and servers expect the tab at its position.
 #
 # A copy is published with this server's NATS login, so it leaves out the headers that could make NATS act for a client.
 #
@@ -157,34 +157,23 @@ cdef int put_plain(ByteBuffer* b, bytes subject, bytes marks, const PlainMessage
     return 0
 
 
-cdef bint is_plain_copy(
-    const uint8_t* mark, const uint8_t* subject, size_t subject_length, const uint8_t* value, size_t value_length,
-    size_t block_size,
-) noexcept nogil:
-    cdef uint8_t checksum[PLAIN_CHECKSUM]
-    cdef const uint8_t* mark_at = <const uint8_t*> memmem(value - block_size, block_size, mark, PLAIN_MARK)
+cdef bint is_plain_copy(const uint8_t* mark, const uint8_t* block, size_t block_size) noexcept nogil:
+    cdef const uint8_t* end = block + block_size
+    cdef const uint8_t* mark_at = <const uint8_t*> memmem(block, block_size, mark, PLAIN_MARK)
     cdef const uint8_t* suffix
-    if mark_at == NULL or value - mark_at < PLAIN_MARK + PLAIN_CHECKSUM + PLAIN_SUFFIX:
+    if mark_at == NULL or end - mark_at < PLAIN_MARK + PLAIN_CHECKSUM + PLAIN_SUFFIX:
         return False
     suffix = mark_at + PLAIN_MARK + PLAIN_CHECKSUM
-    if suffix[0] == c":":
-        return memcmp(suffix, b":2\t", PLAIN_SUFFIX) == 0 and not has_added_header(suffix, value)
-    plain_checksum(checksum, subject, subject_length, value, value_length)
-    return memcmp(mark_at + PLAIN_MARK, checksum, PLAIN_CHECKSUM) == 0
+    return memcmp(suffix, b":2\t", PLAIN_SUFFIX) == 0 and not has_added_header(suffix, end)
 
 
-cdef bint is_any_plain_copy(
-    const uint8_t* subject, size_t subject_length, const uint8_t* value, size_t value_length, size_t block_size,
-) noexcept nogil:
+cdef bint is_any_plain_copy(const uint8_t* block, size_t block_size) noexcept nogil:
     cdef const char* name = b"\r\nLiftbridge-Copy-Of: "
     cdef const uint8_t* mark
     if block_size < PLAIN_MARK:
         return False
-    mark = <const uint8_t*> memmem(value - block_size, block_size, name, PLAIN_MARK_NAME)
-    return (
-        mark != NULL and value - mark >= PLAIN_MARK
-        and is_plain_copy(mark, subject, subject_length, value, value_length, block_size)
-    )
+    mark = <const uint8_t*> memmem(block, block_size, name, PLAIN_MARK_NAME)
+    return mark != NULL and block + block_size - mark >= PLAIN_MARK and is_plain_copy(mark, block, block_size)
 
 
 cdef bint has_added_header(const uint8_t* p, const uint8_t* end) noexcept nogil:

@@ -250,7 +250,7 @@ cdef class PublishCall(InlineRequestHandler):
         if not is_unary(self.kind):
             request.inbox_length = 0
         if numbering_of(request) == NUMBERED_PER_STREAM:
-            if (error := check_stream_number(request, route, self.table)) is not None:
+            if (error := check_stream_number(request, route)) is not None:
                 return self.refuse_if_current(request, None, error, failure)
             if not self.routing.place_numbered(request, route):
                 self.wait_detail = route.stream_id, route.partitions, request.numbered.producer

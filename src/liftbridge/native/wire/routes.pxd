@@ -34,7 +34,6 @@ cdef class StreamRoute:
 
 cdef class RouteTable:
     cdef public object retentions
-    cdef public bint has_stream_numbers  # whether producers may number their messages per stream
     cdef public bint may_be_stale  # whether other servers can change the metadata
     cdef dict routes
     cdef dict routes_by_id

@@ -1,5 +1,5 @@
-# Publishes the messages that cannot take a lane: those of `PublishToSubject`, of load-balance groups, and for leaders
-# of older releases. acks.pxi receives their acks.
+# Publishes the messages that cannot take a lane: those of `PublishToSubject` and of load-balance groups, and below
+# feature level 9 those whose client has chosen the ack inbox. acks.pxi receives their acks.
 #
 # They are never resent. Those that expect an ack still have parts, so that they are limited and time out alike.
 #

@@ -11,7 +11,6 @@ trailer.
 import trio
 from purerpc import RpcFailedError, Status, StatusCode
 
-from liftbridge.protocol.error_texts import reason_in_text
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.exception_groups import leaves
@@ -50,11 +49,12 @@ def rpc_error(reason: Reason, message: str, code: Reason | None = None) -> RpcFa
 def relayed_error(code: int, message: str, reason: str) -> RpcFailedError:
     """Return the exception for the error of another server.
 
-    An older server sends no reason, and a newer one may send a code or reason that this server does not know.
+    A newer server may send a code or reason that this server does not know.
     """
     known = (Reason[each.name] for each in StatusCode if each.value == code)
     status = ErrorStatus(next(known, Reason.INTERNAL), message)
-    status.reason = reason or reason_in_text(status.reason, message)
+    if reason:
+        status.reason = reason
     return RpcFailedError(status)
 
 

@@ -129,7 +129,6 @@ class Leader(wire.LaneSupervision):
         self.upstream = publish.upstream(LIMIT)
         self.upstream.limit = LIMIT
         copies = self.copies = Copies(wire.ReadCycle(), self.upstream)
-        copies.enabled = True
         self.sink = wire.PartitionSink(
             owner, stream=b"s", base_subject=b"s", builder=BatchBuilder(), next_offset=0, last_timestamp=0,
             max_message_bytes=LIMIT, batch_max_messages=LIMIT, check_offsets=False,

@@ -15,9 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
-from liftbridge.core.metadata.features import GAPS_LEVEL, MARKS_LEVEL, STANDBY_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
-from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.native._wire import (
     CopyHolder,
@@ -45,13 +43,6 @@ class DirectPublishRegistry:
         self._index = SubjectIndex()
         self._streams: dict[str, StreamRecord] = {}  # as they were indexed
         self.deleted_ids: dict[str, bytes] = {}  # of the most recently deleted streams, by name
-
-    def enable(self, state: ClusterState) -> None:
-        """Let publishes bypass NATS, provided that every server can recognize and drop the copy that is then
-        republished to NATS."""
-        self.copies.enabled = state.feature_level >= MARKS_LEVEL
-        self.copies.marks_no_ack = state.in_effect(STANDBY_LEVEL)
-        self.copies.marks_shared = state.in_effect(GAPS_LEVEL)
 
     def stream_changed(self, stream: StreamRecord) -> None:
         """Index a stream that is new or whose partitions or subjects have changed."""

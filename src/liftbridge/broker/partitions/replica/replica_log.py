@@ -492,7 +492,6 @@ class ReplicaLog(ReplicaProgress):
             deduplication=None if log is None else log.deduplication,
             mark=copy_mark(self.stream.stream_id.bytes, self.metadata.id),
         )
-        sink.copies = services.paths.copies
         predecessor = services.paths.deleted_ids.get(self.stream.name)
         if predecessor is not None and predecessor != self.stream.stream_id.bytes:
             sink.skip_predecessor(predecessor)
