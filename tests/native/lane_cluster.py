@@ -16,12 +16,12 @@ STREAM_ID = bytes(range(16))
 NOW = 1_790_000_000_000_000_000
 
 
-class Copies(wire.NatsRepublishBuffer):
+class Copies(wire.NatsRepublishQueueBase):
     def wake(self):
         pass
 
 
-class Server(wire.LaneSupervision):
+class Server(wire.LaneSupervisorBase):
     """One server with the stream `s`. It is also the supervisor of its lanes."""
 
     def __init__(self, cluster, name, partitions):
@@ -36,9 +36,9 @@ class Server(wire.LaneSupervision):
         self.router = wire.AckRouter(b"ack")
         self.lanes = self.router.lanes
         self.lanes.supervisor = self
-        self.lanes.budget = wire.SharedBufferBudget(1 << 30, 1 << 30, 1 << 20)
+        self.lanes.budget = wire.RequestBudgetBase(1 << 30, 1 << 30, 1 << 20)
         self.receiver = wire.PartReceiver(self.table, self.lanes)
-        self.holder = wire.CopyHolder()
+        self.holder = wire.InterestWatcherBase()
         self.holder.budget = self.lanes.budget
         self.via_nats = False
         self.flushing = []

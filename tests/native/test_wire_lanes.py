@@ -14,7 +14,7 @@ from liftbridge.native._wire import (
     Part,
     PublishCallKind,
     PublishWaitReason,
-    SharedBufferBudget,
+    RequestBudgetBase,
     stored_producer,
 )
 from liftbridge.proto import api_pb2
@@ -312,7 +312,7 @@ def test_result_with_an_error_that_clients_cannot_decode_is_invalid(server):
 
 
 def test_memory_that_a_lane_frees_goes_to_waiting_calls(cluster, server):
-    class Budget(SharedBufferBudget):
+    class Budget(RequestBudgetBase):
         def serve_waiters(self):
             held.append(self.held)
 

@@ -15,9 +15,9 @@ from liftbridge.native._wire import (
     PublishCallKind,
     PublishWaitReason,
     QuotaMeter,
-    QuotaRateLimiter,
     RouteTable,
     StreamRoute,
+    TokenBucketQuotaBase,
     data_frames,
 )
 from liftbridge.proto import api_pb2
@@ -417,7 +417,7 @@ def test_unary_publish_equals_a_streamed_one(owner):
 @pytest.mark.parametrize("fields", [{"ackInbox": "mine"}, {"partition": 2}, {"value": bytes(300)}])
 def test_offer_of_a_request_that_has_to_wait_has_no_effect(owner, fields):
     owner.table.get(b"orders").mark(2, readonly=False, waiting=True)
-    call, quota = owner.open(max_payload=250, unary=True), QuotaRateLimiter(10, True, False)
+    call, quota = owner.open(max_payload=250, unary=True), TokenBucketQuotaBase(10, True, False)
     call.meter = QuotaMeter((quota,), "ann", lambda: 0)
     assert not call.offer(api_pb2.PublishRequest(stream="orders", **fields).SerializeToString())
     assert not call.offer(b"\xff")
@@ -427,7 +427,7 @@ def test_offer_of_a_request_that_has_to_wait_has_no_effect(owner, fields):
 
 
 def test_quotas_are_charged_together_or_not_at_all(owner):
-    messages, of_streams = QuotaRateLimiter(2, True, False), QuotaRateLimiter(1000, False, True)
+    messages, of_streams = TokenBucketQuotaBase(2, True, False), TokenBucketQuotaBase(1000, False, True)
     messages.slice = 2
     call = owner.open()
     call.meter = QuotaMeter((of_streams, messages), "ann", lambda: 0)

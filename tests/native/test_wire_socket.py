@@ -1,13 +1,13 @@
-"""`SendBuffer` and `NonBlockingSocket` on a real socket pair."""
+"""`SendBuffer` and `SocketConnectionBase` on a real socket pair."""
 
 import socket
 
 import pytest
 
-from liftbridge.native._wire import NonBlockingSocket, ReadCycle
+from liftbridge.native._wire import ReadCycle, SocketConnectionBase
 
 
-class Connection(NonBlockingSocket):
+class Connection(SocketConnectionBase):
     def wait_writable(self):
         pass
 

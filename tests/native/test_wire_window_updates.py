@@ -23,7 +23,7 @@ def test_only_an_update_without_consequences_is_handled(stream_id, window, incre
     flow = wire.ConnectionFlowControl(
         wire.SendBuffer(wire.ReadCycle()),
         reader,
-        wire.SharedBufferBudget(1 << 20, 1 << 20, 1 << 20),
+        wire.RequestBudgetBase(1 << 20, 1 << 20, 1 << 20),
         send_window=window,
         frame_size=16384,
         max_partial_bytes=1 << 20,

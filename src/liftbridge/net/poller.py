@@ -27,7 +27,7 @@ from typing import Any, TypeVar
 import outcome
 import trio
 
-from liftbridge.native._wire import POLLER_POSSIBLE, EpollLoop, ReadCycle
+from liftbridge.native._wire import POLLER_POSSIBLE, ReadCycle, SocketPollerBase
 from liftbridge.util.cgroups import usable_processors
 from liftbridge.util.containment import run_contained
 
@@ -55,8 +55,11 @@ def _idle_seconds() -> float:
     return 0.0 if now.tasks_runnable or now.run_sync_soon_queue_size else now.seconds_to_next_deadline
 
 
-class SocketPoller(EpollLoop, trio.abc.Instrument):
-    """The epoll set that watches all sockets and pipes of one event loop."""
+class SocketPoller(SocketPollerBase, trio.abc.Instrument):
+    """The epoll set that watches all sockets and pipes of one event loop.
+
+    The base class (`native/wire/poll.pxi`) polls and calls the callbacks, and this class has the Trio task.
+    """
 
     async def serve(self) -> None:
         """Call readers and writers until cancelled."""

@@ -19,7 +19,7 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.native._wire import NonBlockingSocket, ReadCycle, SendBuffer, SocketReader
+from liftbridge.native._wire import ReadCycle, SendBuffer, SocketConnectionBase, SocketReader
 from liftbridge.net.poller import read_ready, when_writable
 
 __all__ = ["BROKEN", "SendBuffer", "SocketConnection", "ReadCycle", "wait_sent"]
@@ -30,8 +30,11 @@ BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError)
 _LINGER_SECONDS = 1.0
 
 
-class SocketConnection(NonBlockingSocket):
-    """A connected socket. Write to its `output`, and receive with `read`."""
+class SocketConnection(SocketConnectionBase):
+    """A connected socket. Write to its `output`, and receive with `read`.
+
+    The base class (`native/wire/socket.pxi`) reads, writes and encrypts, and this class adds what needs Trio.
+    """
 
     __slots__ = ("_cancel_wait", "socket")
 
@@ -127,7 +130,7 @@ class SocketConnection(NonBlockingSocket):
                 self.session.unwrap()
             self.send_tls_output()
 
-    # -- called by `NonBlockingSocket`
+    # -- called by `SocketConnectionBase`
 
     def wait_writable(self) -> None:
         self._cancel_wait = when_writable(self.fd, self.on_writable)

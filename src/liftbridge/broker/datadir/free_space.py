@@ -30,7 +30,7 @@ from liftbridge.broker.datadir.reserve import fill, is_short
 from liftbridge.broker.datadir.space_trend import FreeSpaceHistory
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.broker.periodic import next_check
-from liftbridge.native._wire import StoredBytesCounter
+from liftbridge.native._wire import DiskSpaceMonitorBase
 from liftbridge.proto import cluster_pb2
 from liftbridge.util.durable_files import sync_file
 from liftbridge.util.quantities import INT64_MAX
@@ -44,8 +44,10 @@ DEFAULT_FLOOR_BYTES = 1 << 30
 DEFAULT_FLOOR_PART = 20
 
 
-class DiskSpaceMonitor(StoredBytesCounter):
+class DiskSpaceMonitor(DiskSpaceMonitorBase):
     """Watches the file system of a directory.
+
+    The base class (`native/wire/progress.pxi`) counts the stored bytes, and calls `look` after each step.
 
     Arguments:
         min_free: the bytes that have to be free before messages are stored. None means the default; 0 turns

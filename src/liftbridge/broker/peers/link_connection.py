@@ -19,7 +19,7 @@ import trio
 
 from liftbridge.client.errors import RpcError, UnavailableError
 from liftbridge.client.lowlevel import header_blocks, socket_errors
-from liftbridge.native._wire import ConnectionFlowControl, Http2FrameReader, SharedBufferBudget
+from liftbridge.native._wire import ConnectionFlowControl, Http2FrameReader, RequestBudgetBase
 from liftbridge.net.rpc import Http2MessageStream, RpcLimits
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.protocol import http2
@@ -86,7 +86,7 @@ class LinkConnection:
         self._flow = ConnectionFlowControl(
             transport.output,
             self._frames,
-            SharedBufferBudget(_LIMITS.max_held, _LIMITS.max_unsent, write_buffer),
+            RequestBudgetBase(_LIMITS.max_held, _LIMITS.max_unsent, write_buffer),
             send_window=http2.DEFAULT_WINDOW,
             frame_size=http2.DEFAULT_FRAME_SIZE,
             max_partial_bytes=_LIMITS.max_held,  # only links reserve memory, and one reaches neither limit

@@ -27,7 +27,7 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.impairments import better_leaders
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
-from liftbridge.native._wire import TARGET_DELAY, FrameWriter, LaneSupervision, PartReceiver, PublishLane
+from liftbridge.native._wire import TARGET_DELAY, FrameWriter, LaneSupervisorBase, PartReceiver, PublishLane
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
@@ -49,8 +49,11 @@ def failure_of(error: MetadataError) -> tuple[Reason, str]:
     return (Reason.INTERNAL if error.reason is error.code else error.reason), error.text
 
 
-class LaneSupervisor(LaneSupervision):
-    """The supervisor of one server's lanes. Its owner runs the task `run`."""
+class LaneSupervisor(LaneSupervisorBase):
+    """The supervisor of one server's lanes. Its owner runs the task `run`.
+
+    The base class (`native/wire/lanes.pxi`) declares the methods that lanes and leaders call.
+    """
 
     def __init__(self, services: ServiceRegistry, tasks: trio.Nursery) -> None:
         controller = services[ClusterService].controller

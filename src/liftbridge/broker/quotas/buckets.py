@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.native._wire import BURST_SECONDS, QuotaRateLimiter
+from liftbridge.native._wire import BURST_SECONDS, TokenBucketQuotaBase
 
 # A large batch is sent and charged in slices, each as large as the quota allows in this many seconds.
 # Concurrent calls then take turns, and messages flow evenly.
@@ -55,9 +55,10 @@ class _TokenBucketWaitQueue:
         return bool(self.lines) or now - self.delayed_at < RECENT_SECONDS
 
 
-class TokenBucketQuota(QuotaRateLimiter):
+class TokenBucketQuota(TokenBucketQuotaBase):
     """A rate limit that applies separately to each owner, which is a client or a stream.
 
+    The base class (`native/wire/quota.pxi`) charges the buckets, and this class lets calls wait for them.
     A quota with rate 0 is disabled and must not be used.
 
     Attributes:

@@ -28,7 +28,7 @@ cdef class BatchCommitter:
     """
 
     cdef object role, intake
-    cdef ReplicaProgress replica
+    cdef ReplicaLogBase replica
     cdef LogAppender log
     cdef readonly PartitionSink sink
     cdef public object followers  # the other replicas, or None if there are none
@@ -49,7 +49,7 @@ cdef class BatchCommitter:
     cdef double timed_since
     cdef bint timed_commit  # whether the timed batch has acks that wait for the commit
 
-    def __init__(self, role, ReplicaProgress replica not None, intake):
+    def __init__(self, role, ReplicaLogBase replica not None, intake):
         data = <object> replica
         services = data.services
         self.role = role
@@ -70,7 +70,7 @@ cdef class BatchCommitter:
 
     cdef inline int read_metadata(self) except -1:
         """Refresh the values derived from metadata. Metadata is immutable, so comparing identities detects a change."""
-        cdef ReplicaProgress replica = self.replica
+        cdef ReplicaLogBase replica = self.replica
         if replica.metadata is not self.metadata or replica.stream is not self.stream:
             self.epoch = replica.metadata.leader_epoch
             self.enough_in_sync = len(replica.metadata.isr) >= replica.metadata.required_isr(replica.stream.guarantees)
@@ -139,7 +139,7 @@ cdef class BatchCommitter:
 
     cpdef int append(self) except -1:
         """Append the batch in the sink. It is committed according to the sync policy."""
-        cdef ReplicaProgress replica = self.replica
+        cdef ReplicaLogBase replica = self.replica
         cdef PartitionSink sink = self.sink
         cdef int64_t count = sink.builder.count, size = sink.builder.length, end
         if self.ended:

@@ -1,8 +1,8 @@
-cdef class CopyHolder:
+cdef class InterestWatcherBase:
     cdef readonly dict holding  # as keys, the copiers that hold parts
     cdef readonly int64_t size  # of those parts
     cdef readonly uint64_t saved  # how many copies were dropped
-    cdef public SharedBufferBudget budget
+    cdef public RequestBudgetBase budget
 
     cpdef bint is_urgent(self) noexcept
     cpdef on_busy(self, PartitionCopier copier)
@@ -14,8 +14,8 @@ cdef class CopyHolder:
 
 
 cdef class PartitionCopier:
-    cdef NatsRepublishBuffer copies
-    cdef CopyHolder holder
+    cdef NatsRepublishQueueBase copies
+    cdef InterestWatcherBase watcher
     cdef CopyMark mark
     cdef readonly StreamRoute route
     cdef readonly int partition
@@ -28,7 +28,7 @@ cdef class PartitionCopier:
     cdef list held
     cdef readonly uint64_t held_end  # how many parts were ever held
     cdef public bint may_hold
-    cdef public double next_trace, trace_delay  # for the holder
+    cdef public double next_trace, trace_delay  # for the watcher
     cdef int64_t traffic, period_start
     cdef int quiet_periods
 

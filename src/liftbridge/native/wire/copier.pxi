@@ -23,8 +23,11 @@ cdef enum:
 cdef int64_t MAX_IDLE_NS = 10000000000  # after which the last trace is too old to justify holding
 
 
-cdef class CopyHolder:
-    """The parts that all partitions of a server hold. Without a `budget`, they hold none."""
+cdef class InterestWatcherBase:
+    """The parts that all partitions of a server hold. Without a `budget`, they hold none.
+
+    This class counts them as they arrive. `InterestWatcher` (broker/partitions/nats/interest.py) decides their fate.
+    """
 
     def __cinit__(self):
         self.holding = {}
@@ -43,12 +46,12 @@ cdef class CopyHolder:
         """Handle that a first part is held, or that `is_urgent` has become true."""
 
     cdef int charge(self, int64_t size) except -1:
-        cdef bint was_empty = not self.size, was_urgent = CopyHolder.is_urgent(self)
+        cdef bint was_empty = not self.size, was_urgent = InterestWatcherBase.is_urgent(self)
         self.size += size
         self.budget.held += size
         if size < 0 and self.budget.has_waiters:
             self.budget.serve_waiters()
-        elif was_empty or CopyHolder.is_urgent(self) > was_urgent:
+        elif was_empty or InterestWatcherBase.is_urgent(self) > was_urgent:
             self.wake()
         return 0
 
@@ -68,10 +71,13 @@ cdef class PartitionCopier:
     `mark` is the result of `copy_mark`, and `producer` is a random nonzero id with which it continues.
     """
 
-    def __init__(self, NatsRepublishBuffer copies, CopyHolder holder not None, bytes mark not None, uint64_t producer):
+    def __init__(
+        self, NatsRepublishQueueBase copies, InterestWatcherBase watcher not None, bytes mark not None,
+        uint64_t producer,
+    ):
         assert len(mark) == MARKED_START, "a mark is the result of copy_mark"
         self.copies = copies
-        self.holder = holder
+        self.watcher = watcher
         self.held = []
         memcpy(self.mark.start, <const char*> mark, MARKED_START)
         self.mark.producer = producer
@@ -104,7 +110,7 @@ cdef class PartitionCopier:
         if self.traffic >= BUSY_TRAFFIC and not was_busy:
             self.quiet_periods = 0
             if not self.may_hold:
-                self.holder.on_busy(self)
+                self.watcher.on_busy(self)
         return 0
 
     # -- what NATS accepts
@@ -141,7 +147,7 @@ cdef class PartitionCopier:
 
     cdef bint hold(self, const PartHeader* header, const uint8_t* body, owner) except -1:
         cdef HeldPart held
-        if not self.may_hold or self.holder.size + header.length > self.holder.max_size():
+        if not self.may_hold or self.watcher.size + header.length > self.watcher.max_size():
             return False
         if largest_envelope(header, body) + MAX_COPY_OVERHEAD > self.copies.upstream.max_message:
             return False  # only `queue` can tell whether the message has to be refused
@@ -153,10 +159,10 @@ cdef class PartitionCopier:
         held.body = body
         held.owner = owner
         if not self.held:
-            self.holder.holding[self] = None
+            self.watcher.holding[self] = None
         self.held.append(held)
         self.held_end += 1
-        self.holder.charge(held_size(held))
+        self.watcher.charge(held_size(held))
         return True
 
     cdef list take_held(self, Py_ssize_t count):
@@ -166,8 +172,8 @@ cdef class PartitionCopier:
             size += held_size(<HeldPart> held)
         del self.held[:count]
         if not self.held:
-            del self.holder.holding[self]
-        self.holder.charge(-size)
+            del self.watcher.holding[self]
+        self.watcher.charge(-size)
         return taken
 
     def drop_held(self, uint64_t end) -> None:
@@ -175,7 +181,7 @@ cdef class PartitionCopier:
         cdef Py_ssize_t count = len(self.held) - <Py_ssize_t> (self.held_end - end)
         if count > 0:
             for held in self.take_held(count):
-                self.holder.saved += (<HeldPart> held).header.count
+                self.watcher.saved += (<HeldPart> held).header.count
 
     cpdef int send_held(self) except -1:
         """Queue the copies of all held parts."""

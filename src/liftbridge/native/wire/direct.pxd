@@ -13,7 +13,7 @@ cdef packed struct CopyMark:
 cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept nogil
 
 
-cdef class NatsRepublishBuffer:
+cdef class NatsRepublishQueueBase:
     cdef ReadCycle read_cycle
     cdef SendBuffer upstream
     cdef object flush  # `send_due`, bound once, so that a read cycle schedules it only once

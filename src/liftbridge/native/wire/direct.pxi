@@ -35,12 +35,11 @@ cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept no
     numbered.unacked = min(numbered.unacked, MAX_UNACKED) + min(unconfirmed, MAX_UNACKED)
 
 
-cdef class NatsRepublishBuffer:
+cdef class NatsRepublishQueueBase:
     """The NATS copies of directly stored messages, kept as PUB commands until NATS confirms them.
 
-    They are sent together when the poller is idle.
-
-    Subclasses define `wake`, which is called when the queue gets its first copy, and when `is_urgent` is set.
+    This class queues them, and sends them together when the poller is idle. `NatsRepublishQueue`
+    (broker/partitions/nats/nats_copies.py) asks for the confirmations.
     """
 
     def __init__(self, ReadCycle read_cycle not None, SendBuffer upstream not None, clock=time.monotonic):
@@ -165,4 +164,5 @@ cdef class NatsRepublishBuffer:
             p += size
 
     def wake(self) -> None:
+        """Handle that the queue has got its first copy, or that `is_urgent` was set."""
         raise NotImplementedError

@@ -64,11 +64,11 @@ cdef class Http2FrameReader:
 cdef class ConnectionFlowControl:
     cdef readonly SendBuffer writer
     cdef Http2FrameReader reader
-    cdef readonly SharedBufferBudget account
+    cdef readonly RequestBudgetBase account
     cdef public int64_t send_window  # how many bytes the client accepts
     cdef public size_t frame_size  # the maximum size of a frame for the client
     cdef readonly int64_t held  # bytes of requests that are unread, being handled, or waiting for acks
-    cdef int64_t granted  # see `SharedBufferBudget`
+    cdef int64_t granted  # see `RequestBudgetBase`
     cdef readonly int64_t partial_bytes  # bytes that are reserved for requests which no handler has taken yet
     cdef public int64_t max_partial_bytes
     cdef public int64_t progress  # bytes that were reserved or have filled a reservation; the owner resets it

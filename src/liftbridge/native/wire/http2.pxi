@@ -397,7 +397,7 @@ cdef class ConnectionFlowControl:
     """
 
     def __init__(
-        self, SendBuffer writer not None, Http2FrameReader reader not None, SharedBufferBudget account not None, *,
+        self, SendBuffer writer not None, Http2FrameReader reader not None, RequestBudgetBase account not None, *,
         int64_t send_window, size_t frame_size, int64_t max_partial_bytes, on_probe_delayed not None,
     ):
         self.writer = writer
@@ -414,7 +414,7 @@ cdef class ConnectionFlowControl:
 
     def open(self, int64_t wide_window) -> int:
         """Return the SETTINGS_INITIAL_WINDOW_SIZE for the server's preface, after which `replenish` is due."""
-        cdef SharedBufferBudget account = self.account
+        cdef RequestBudgetBase account = self.account
         cdef int64_t window = min(max(wide_window, MIN_CONNECTION_WINDOW), self.max_window)
         self.wide_window = wide_window
         self.unacked_settings = 1
@@ -451,10 +451,10 @@ cdef class ConnectionFlowControl:
             return False
         return not self.granted or self.granted + size <= self.account.max_held // 2
 
-    def move_to(self, SharedBufferBudget account not None) -> None:
-        """Count this connection against another `SharedBufferBudget` from now on. No call may be waiting."""
+    def move_to(self, RequestBudgetBase account not None) -> None:
+        """Count this connection against another `RequestBudgetBase` from now on. No call may be waiting."""
         cdef int64_t funded = self.funded
-        cdef SharedBufferBudget budget
+        cdef RequestBudgetBase budget
         self.fund(0)
         for budget, sign in ((self.account, -1), (account, 1)):
             budget.held += sign * self.held
@@ -497,7 +497,7 @@ cdef class ConnectionFlowControl:
 
     cdef int64_t wide_target(self, int64_t wanted) except -1:
         """Return the window that the budget can fund, or 0 if that is too little to become wide."""
-        cdef SharedBufferBudget account = self.account
+        cdef RequestBudgetBase account = self.account
         cdef int64_t least = max(min(MIN_CONNECTION_WINDOW, self.max_window), self.reader.window)
         # One share stays free for the next connection.
         cdef int64_t share = account.max_held // 4 // (account.wide_connections + (1 if self.funded else 2))

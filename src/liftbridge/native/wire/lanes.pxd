@@ -14,7 +14,7 @@ cdef enum PartState:
     FINISHED
 
 
-cdef class LaneSupervision:
+cdef class LaneSupervisorBase:
     cpdef locate(self, PublishLane lane)
     cpdef prepare(self, PublishLane lane)
     cpdef flush_nats(self, PublishLane lane)
@@ -108,8 +108,8 @@ cdef class PublishLane:
 
 
 cdef class LaneTable(FrameWriter):
-    cdef public LaneSupervision supervisor
-    cdef public SharedBufferBudget budget
+    cdef public LaneSupervisorBase supervisor
+    cdef public RequestBudgetBase budget
     cdef public uint64_t version
     cdef dict parts  # the unfinished ones as keys, the oldest first
     cdef dict in_flight  # the parts that were sent, by attempt id

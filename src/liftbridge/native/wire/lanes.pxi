@@ -24,8 +24,11 @@ cdef int64_t ANY_COST = <int64_t> 1 << 60
 cdef bytes CALL_ENDED = temporary_error("the call has ended")
 
 
-cdef class LaneSupervision:
-    """What lanes and leaders ask of their server. Unless these methods are overridden, all messages go through NATS."""
+cdef class LaneSupervisorBase:
+    """What lanes and leaders ask of their server.
+
+    `LaneSupervisor` (broker/publishing/supervisor.py) has the answers. Until it is set, all messages go through NATS.
+    """
 
     cpdef locate(self, PublishLane lane):
         pass
@@ -432,7 +435,7 @@ cdef class LaneTable(FrameWriter):
     """The parts of all lanes. It is also the `FrameWriter` for the results of this server's own leaders."""
 
     def __cinit__(self):
-        self.supervisor = LaneSupervision()
+        self.supervisor = LaneSupervisorBase()
         self.parts = {}
         self.in_flight = {}
         self.stalled = {}

@@ -26,7 +26,7 @@ cdef class PartReceiver(FrameWriter):
 
     cdef RouteTable table
     cdef FrameWriter own_results
-    cdef LaneSupervision supervisor
+    cdef LaneSupervisorBase supervisor
     cdef object space
 
     def __init__(self, RouteTable table not None, LaneTable lanes not None, space=None):
@@ -79,7 +79,7 @@ cdef class PartAppender:
     """
 
     cdef RouteTable table
-    cdef NatsRepublishBuffer copies
+    cdef NatsRepublishQueueBase copies
     cdef readonly PartitionCopier copier
     cdef readonly PartitionSink sink
     cdef PendingParts pending

@@ -263,7 +263,9 @@ cdef class PartitionSink(SubscriptionSink):
         if self.is_private(subject, subject_length):
             subject += self.private_length
             subject_length -= self.private_length
-        elif self.header_size and self.private_length and is_plain_copy(self.plain_data, delivery.data, self.header_size):
+        elif self.header_size and self.private_length and is_plain_copy(
+            self.plain_data, delivery.data, self.header_size
+        ):
             return 0
         message.subject = subject
         message.subject_length = subject_length

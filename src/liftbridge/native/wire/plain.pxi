@@ -12,7 +12,7 @@
 # unchanged, whereas client libraries strip the whitespace around a value. This needs no state, so it also holds for a
 # new leader and for a resent copy.
 #
-# No server checks the checksum. It stays because subscribers see the header, and servers expect the tab at its position.
+# No server checks the checksum. It stays because subscribers see the header, and servers expect the tab after it.
 #
 # A copy is published with this server's NATS login, so it leaves out the headers that could make NATS act for a client.
 #

@@ -49,7 +49,7 @@ cdef enum:
     DISPLACED_BACKOFF = 255
 
 POLLER_POSSIBLE = bool(POLL_POSSIBLE)
-"""Whether this system supports `EpollLoop`."""
+"""Whether this system supports `SocketPollerBase`."""
 
 
 cdef struct WaitBackoff:
@@ -58,8 +58,11 @@ cdef struct WaitBackoff:
     int penalty  # the backoff length to use when another process takes the CPU during a spin
 
 
-cdef class EpollLoop:
-    """An event loop that calls the reader of each readable socket and the writer of each writable socket."""
+cdef class SocketPollerBase:
+    """An event loop that calls the reader of each readable socket and the writer of each writable socket.
+
+    `SocketPoller` (net/poller.py) runs it in a Trio task.
+    """
 
     cdef int epoll_set
     cdef dict readers  # by descriptor: (on_readable, read cycle, on_end)

@@ -45,13 +45,13 @@ cdef class DurationHistogram:
     cpdef int record(self, double seconds) except -1
 
 
-cdef class StoredBytesCounter:
+cdef class DiskSpaceMonitorBase:
     cdef public int64_t _stored, _step
 
     cpdef stored(self, int64_t size)
 
 
-cdef class ReplicaProgress:
+cdef class ReplicaLogBase:
     cdef public object stream
     cdef public object metadata
     cdef public object role

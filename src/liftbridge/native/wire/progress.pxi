@@ -132,8 +132,8 @@ cdef class DurationHistogram:
         return 0
 
 
-cdef class StoredBytesCounter:
-    """The base of `DiskSpaceMonitor` (broker/datadir/free_space.py)."""
+cdef class DiskSpaceMonitorBase:
+    """Counts the bytes of each batch for `DiskSpaceMonitor` (broker/datadir/free_space.py), which checks the disk."""
 
     cpdef stored(self, int64_t size):
         """Count `size` newly stored bytes, and check the free space after every `_step` bytes."""
@@ -148,11 +148,11 @@ cdef class StoredBytesCounter:
         raise NotImplementedError
 
 
-cdef class ReplicaProgress:
+cdef class ReplicaLogBase:
     """The high watermark, statistics and sync scheduling of a replica.
 
-    This is the base of `ReplicaLog` (broker/partitions/replica/replica_log.py), which documents the attributes and
-    has the method `_on_sync_failed`.
+    This class has what runs for each batch. `ReplicaLog` (broker/partitions/replica/replica_log.py) opens and closes
+    the log, handles its failures, and documents the attributes.
     """
 
     def __cinit__(self):

@@ -16,8 +16,11 @@ cdef class QuotaBucket:
     cdef public int waiting
 
 
-cdef class QuotaRateLimiter:
-    """A rate limit per second, with a separate token bucket for each owner (a client or a stream)."""
+cdef class TokenBucketQuotaBase:
+    """A rate limit per second, with a separate token bucket for each owner (a client or a stream).
+
+    This class charges the buckets. `TokenBucketQuota` (broker/quotas/buckets.py) lets calls wait for them.
+    """
 
     cdef readonly int64_t rate
     cdef public int64_t slice  # how many tokens a call may take each time it reaches the front of the queue
@@ -67,7 +70,7 @@ cdef class QuotaMeter:
         self.paid |= 1 << self.quotas.index(self.due[0])
 
     cdef bint charge(self, str stream, int64_t size, int64_t count) except -1:
-        cdef QuotaRateLimiter quota
+        cdef TokenBucketQuotaBase quota
         cdef int64_t amount
         cdef str owner
         cdef Py_ssize_t i

@@ -22,8 +22,8 @@ cdef class ReadCycle:
 
 cdef class SendBuffer:
     cdef ReadCycle read_cycle
-    cdef NonBlockingSocket connection
-    cdef SharedBufferBudget account  # the account to which the `queued` bytes are charged, or None
+    cdef SocketConnectionBase connection
+    cdef RequestBudgetBase account  # the account to which the `queued` bytes are charged, or None
     cdef ByteBuffer data
     cdef bint due  # whether the end of the read cycle will flush this buffer
     cdef dict waiters
@@ -43,10 +43,10 @@ cdef class SendBuffer:
     cdef int notify(self) except -1
     cdef inline void count(self, int64_t change) noexcept
     # Count the queued bytes in `account` from now on.
-    cdef void charge(self, SharedBufferBudget account) noexcept
+    cdef void charge(self, RequestBudgetBase account) noexcept
 
 
-cdef class SharedBufferBudget:
+cdef class RequestBudgetBase:
     cdef public int64_t held  # bytes of requests
     cdef public int64_t unsent  # bytes of responses
     cdef readonly int64_t extra_window  # bytes that clients may still send without asking: the sum of funded windows

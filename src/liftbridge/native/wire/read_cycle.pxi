@@ -207,14 +207,14 @@ cdef class SendBuffer:
         if self.account is not None:
             self.account.unsent += change
 
-    cdef void charge(self, SharedBufferBudget account) noexcept:
+    cdef void charge(self, RequestBudgetBase account) noexcept:
         cdef int64_t queued = self.queued
         self.count(-queued)
         self.account = account
         self.count(queued)
 
 
-cdef class SharedBufferBudget:
+cdef class RequestBudgetBase:
     """The request and response bytes that all connections of a server buffer, and the limits on them.
 
     Responses stay below their limit plus MIN_SHARE_BYTES per connection. Requests stay below theirs because clients get
@@ -224,7 +224,8 @@ cdef class SharedBufferBudget:
         above 1/2    connections become narrow (http2.pxi), so that each large request needs a reservation
         above 3/4    reservations wait (stream.pxi); the rest is for what handlers make of their requests
 
-    The subclass `BufferBudget` (net/rpc/budget.py) has the waiting calls. A connection with one call needs none.
+    `RequestBudget` (net/rpc/request_budget.py) has the waiting calls. A connection with one call needs none, and uses
+    this class alone.
     """
 
     def __init__(self, int64_t max_held, int64_t max_unsent, int64_t write_buffer):

@@ -10,7 +10,7 @@ cdef class CallResponses(PartOwner):
     cdef public object owner
     cdef PublishCallKind kind
     cdef readonly bytes inbox
-    cdef public GrpcCallStream outlet
+    cdef public Http2MessageStreamBase outlet
     cdef public ConnectionFlowControl flow  # the budget of a streaming call; None for a unary one
     cdef int64_t charged  # the bytes that `flow` counts for this call
     cdef public bint awaited

@@ -94,7 +94,7 @@ cdef class CallResponses(PartOwner):
     cpdef bint has_backlog(self) noexcept:
         """Return whether the next request has to wait for acks, or until the client reads its responses."""
         cdef int64_t size = self.memory()
-        cdef SharedBufferBudget account
+        cdef RequestBudgetBase account
         if (
             self.unacked.waiting > OUTSTANDING_LIMIT or self.answers.length > ANSWER_BYTES_LIMIT
             or self.unacked.count - self.unacked.head > MAX_MESSAGES_AFTER_UNACKED

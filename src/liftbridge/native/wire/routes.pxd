@@ -37,7 +37,7 @@ cdef class RouteTable:
     cdef public bint may_be_stale  # whether other servers can change the metadata
     cdef dict routes
     cdef dict routes_by_id
-    cdef NatsRepublishBuffer copies
+    cdef NatsRepublishQueueBase copies
     cdef readonly uint64_t version
 
 

@@ -63,7 +63,7 @@ cdef class RouteTable:
     maps a stream name to its retention in ns; if it is None, retention is unlimited.
     """
 
-    def __init__(self, NatsRepublishBuffer copies=None):
+    def __init__(self, NatsRepublishQueueBase copies=None):
         self.routes = {}
         self.routes_by_id = {}
         self.copies = copies

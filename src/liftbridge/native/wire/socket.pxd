@@ -1,7 +1,7 @@
 from posix.uio cimport iovec, writev
 
 
-cdef class NonBlockingSocket:
+cdef class SocketConnectionBase:
     cdef readonly int fd
     cdef readonly ReadCycle read_cycle
     cdef readonly SendBuffer output

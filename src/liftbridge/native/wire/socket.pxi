@@ -20,12 +20,10 @@ cdef enum:
     PLAINTEXT_BYTES = MAX_READ_BYTES + 2 * TLS_RECORD_BYTES
 
 
-cdef class NonBlockingSocket:
+cdef class SocketConnectionBase:
     """The synchronous reading and writing of a non-blocking socket, with optional TLS.
 
-    Subclasses define three methods. `wait_writable` arranges a call of `on_writable` when the socket has room,
-    `schedule_read_cycle` schedules a read cycle to flush what a task has written, and `break_off` handles a write
-    error.
+    `SocketConnection` (net/sockets.py) adds what needs Trio: the handshake, waiting and closing.
     """
 
     def __init__(self, int fd, ReadCycle read_cycle not None):
@@ -197,11 +195,11 @@ cdef class NonBlockingSocket:
 cdef class SocketReader:
     """The poller's callback for a connection. It passes each read to `on_data`, until that returns False."""
 
-    cdef NonBlockingSocket connection
+    cdef SocketConnectionBase connection
     cdef object on_data
     cdef readonly bint wants_more  # the last result of `on_data`
 
-    def __init__(self, NonBlockingSocket connection not None, on_data):
+    def __init__(self, SocketConnectionBase connection not None, on_data):
         self.connection = connection
         self.on_data = on_data
         self.wants_more = True

@@ -3,7 +3,7 @@ cdef class InlineRequestHandler:
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1
 
 
-cdef class GrpcCallStream(InboundHttp2Stream):
+cdef class Http2MessageStreamBase(InboundHttp2Stream):
     cdef readonly ConnectionFlowControl flow
     cdef readonly uint32_t id
     cdef public size_t max_message  # the maximum size of a request in bytes
@@ -20,7 +20,7 @@ cdef class GrpcCallStream(InboundHttp2Stream):
     cdef public bint is_stalled  # set by the owner, and reset whenever the handler reads a request
     cdef int64_t reserved  # bytes for the next request
     cdef int64_t kept  # bytes of the requests that the handler is working on
-    cdef readonly int64_t held  # this and the next are the call's parts of those in `SharedBufferBudget`
+    cdef readonly int64_t held  # this and the next are the call's parts of those in `RequestBudgetBase`
     cdef readonly int64_t granted
 
     cpdef on_data(self)

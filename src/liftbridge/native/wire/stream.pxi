@@ -1,5 +1,5 @@
 # HTTP/2 at the stream level: flow control, and requests and responses that are handled inline, without a task. The
-# subclass `Stream` (net/rpc/stream.py) adds the async API.
+# subclass `Http2MessageStream` (net/rpc/message_stream.py) adds the async API.
 #
 # A receive window limits a call's rate on a link with long round trips. It grows while large requests are handled as
 # they arrive, and shrinks while they have to wait for the handler's task.
@@ -76,11 +76,10 @@ cdef class MessageDispatcher(InlineRequestHandler):
         self.handle = None
 
 
-cdef class GrpcCallStream(InboundHttp2Stream):
+cdef class Http2MessageStreamBase(InboundHttp2Stream):
     """One end of an HTTP/2 stream, limited to the operations that do not wait.
 
-    Subclasses define `wake`, which wakes the waiting handler, and `response_headers`, which returns the frame that
-    precedes the first response.
+    `Http2MessageStream` (net/rpc/message_stream.py) adds those that do.
     """
 
     def __cinit__(self, ConnectionFlowControl flow not None, uint32_t stream_id, *args, **kwargs):
@@ -197,7 +196,7 @@ cdef class GrpcCallStream(InboundHttp2Stream):
 
         Returns False if the call has to wait. It is woken once it has both the reservation and the `needed` bytes.
         """
-        cdef SharedBufferBudget account = self.flow.account
+        cdef RequestBudgetBase account = self.flow.account
         if size <= max(CALL_BYTES, self.reserved, <int64_t> (self.inbound.length - self.start)):
             return True
         if not self.wanted:
@@ -231,7 +230,7 @@ cdef class GrpcCallStream(InboundHttp2Stream):
         return 0
 
     cdef int update_charge(self) except -1:
-        cdef SharedBufferBudget account = self.flow.account
+        cdef RequestBudgetBase account = self.flow.account
         cdef int64_t buffered = self.inbound.length - self.start
         cdef int64_t held = max(self.kept + max(buffered, self.reserved) - CALL_BYTES, 0)
         cdef int64_t granted = max(self.kept + self.reserved - CALL_BYTES, 0)
@@ -268,7 +267,7 @@ cdef class GrpcCallStream(InboundHttp2Stream):
 
         An idle call keeps what it has gained, so all calls together get only an eighth of the server's budget.
         """
-        cdef SharedBufferBudget account = self.flow.account
+        cdef RequestBudgetBase account = self.flow.account
         change = min(change, self.flow.max_window // 2 - self.flow.extra_window)
         change = min(change, account.max_held // 8 - account.call_windows, account.window_room())
         change = max(change, -self.extra_window)
@@ -327,7 +326,7 @@ cdef class GrpcCallStream(InboundHttp2Stream):
         cdef uint8_t headers[CHUNK_FRAMES][FRAME_HEADER]
         cdef iovec parts[2 * CHUNK_FRAMES]
         cdef SendBuffer writer = self.flow.writer
-        cdef NonBlockingSocket socket = writer.connection
+        cdef SocketConnectionBase socket = writer.connection
         cdef size_t most = self.flow.frame_size, count = 0, length
         if size < DIRECT_WRITE_BYTES or socket is None or socket.session is not None or socket.unsent.length:
             if size > most:

@@ -1,6 +1,6 @@
 cdef class NatsSender:
     cdef CallResponses responses
-    cdef NatsRepublishBuffer copies
+    cdef NatsRepublishQueueBase copies
     cdef SendBuffer upstream
     cdef ByteBuffer commands
     cdef dict filling  # by lane, the part to which messages are added

@@ -15,7 +15,7 @@ cdef inline bint goes_through_nats(const DecodedRequest* request, PublishLane la
 cdef class NatsSender:
     """The messages for NATS that a call has admitted since its last flush."""
 
-    def __init__(self, CallResponses responses, NatsRepublishBuffer copies, SendBuffer upstream):
+    def __init__(self, CallResponses responses, NatsRepublishQueueBase copies, SendBuffer upstream):
         self.responses = responses
         self.copies = copies
         self.upstream = upstream

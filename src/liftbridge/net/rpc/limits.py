@@ -49,7 +49,7 @@ class RpcLimits:
     max_partial_bytes: int = 64 * MIB
     """Bytes that one connection may reserve for incomplete request messages. Further ones wait."""
     max_held: int = 1024 * MIB
-    """Bytes of requests across all connections, in memory or allowed by windows; see `SharedBufferBudget`."""
+    """Bytes of requests across all connections, in memory or allowed by windows; see `RequestBudgetBase`."""
     stall_timeout: float = 5.0
     """How long a call may hold a part of `max_held` without progress, while others wait for it."""
     write_buffer: int = 1 * MIB

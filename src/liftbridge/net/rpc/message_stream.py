@@ -1,7 +1,6 @@
 """One end of an HTTP/2 stream, on which a task receives and sends gRPC messages under flow control.
 
-The base class `GrpcCallStream` implements the synchronous operations in C. The texts call the other end the
-client, although it is another server on a link.
+The texts call the other end the client, although it is another server on a link.
 
 Invariant: the send windows are reduced in the same step in which bytes are written, so a cancelled task leaks
 none.
@@ -13,7 +12,7 @@ from typing import Protocol
 
 import trio
 
-from liftbridge.native._wire import STREAM_CHUNK, ConnectionFlowControl, GrpcCallStream
+from liftbridge.native._wire import STREAM_CHUNK, ConnectionFlowControl, Http2MessageStreamBase
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_compression import DecompressedTooLargeError, compress_messages
@@ -38,8 +37,8 @@ class StreamCarrier(Protocol):
     def pass_room_on(self) -> None: ...
 
 
-class Http2MessageStream(GrpcCallStream):
-    """One end of an HTTP/2 stream."""
+class Http2MessageStream(Http2MessageStreamBase):
+    """One end of an HTTP/2 stream. What does not wait is in the base class (`native/wire/stream.pxi`)."""
 
     __slots__ = ("_arrived", "_window_changed", "connection", "was_delayed")
 

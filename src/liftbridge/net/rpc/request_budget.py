@@ -1,6 +1,6 @@
 """The calls that wait for memory for their next request, and what the server takes back for them.
 
-`SharedBufferBudget` (native/wire/read_cycle.pxi) has the rules by which clients get windows. When the budget
+`RequestBudgetBase` (native/wire/read_cycle.pxi) has the rules by which clients get windows. When the budget
 is used up, calls wait in the order of their arrival, and their connections take turns.
 
 Memory does not return by itself from a client that has stopped sending, or from a call whose handler is
@@ -18,7 +18,7 @@ from typing import Protocol
 
 import trio
 
-from liftbridge.native._wire import ConnectionFlowControl, GrpcCallStream, SharedBufferBudget
+from liftbridge.native._wire import ConnectionFlowControl, Http2MessageStreamBase, RequestBudgetBase
 
 from .limits import KIB, RpcLimits
 
@@ -37,27 +37,32 @@ class RequestHolder(Protocol):
     def end_stalled_calls(self) -> None: ...
 
 
-class RequestBudget(SharedBufferBudget):
-    """The budget for the requests on `connections`. A task has to call `watch`."""
+class RequestBudget(RequestBudgetBase):
+    """The budget for the requests on `connections`. A task has to call `watch`.
+
+    The base class (`native/wire/read_cycle.pxi`) counts the bytes, and this class has the calls that wait.
+    """
 
     def __init__(self, limits: RpcLimits, connections: Collection[RequestHolder] = ()) -> None:
         super().__init__(limits.max_held, limits.max_unsent // 4, limits.write_buffer)
         self._connections = connections
         self._stall_timeout = limits.stall_timeout
-        self._waiters: OrderedDict[ConnectionFlowControl, OrderedDict[GrpcCallStream, None]] = OrderedDict()
+        self._waiters: OrderedDict[ConnectionFlowControl, OrderedDict[Http2MessageStreamBase, None]] = (
+            OrderedDict()
+        )
         self._shortage = trio.Event()
 
-    def enqueue(self, stream: GrpcCallStream) -> None:
+    def enqueue(self, stream: Http2MessageStreamBase) -> None:
         self._waiters.setdefault(stream.flow, OrderedDict())[stream] = None
         self.serve_waiters()
         if self.has_waiters:
             self.on_shortage()
 
-    def dequeue(self, stream: GrpcCallStream) -> None:
+    def dequeue(self, stream: Http2MessageStreamBase) -> None:
         self.remove_waiter(stream)
         self.serve_waiters()
 
-    def remove_waiter(self, stream: GrpcCallStream) -> None:
+    def remove_waiter(self, stream: Http2MessageStreamBase) -> None:
         """Remove a call from the queue, without serving the others."""
         del self._waiters[stream.flow][stream]
         if not self._waiters[stream.flow]:

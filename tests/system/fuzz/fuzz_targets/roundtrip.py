@@ -114,12 +114,12 @@ def read_back(builder: BatchBuilder) -> list[Content]:
     return contents
 
 
-class Copies(wire.NatsRepublishBuffer):
+class Copies(wire.NatsRepublishQueueBase):
     def wake(self) -> None:
         pass
 
 
-class Leader(wire.LaneSupervision):
+class Leader(wire.LaneSupervisorBase):
     """The partition of a keyed stream and a publish call, connected by a lane or as if by NATS."""
 
     def __init__(
@@ -143,7 +143,7 @@ class Leader(wire.LaneSupervision):
         router = wire.AckRouter(b"ack")
         self.lanes = router.lanes
         self.call = router.open(owner, routes, self.upstream, kind)
-        copier = wire.PartitionCopier(copies, wire.CopyHolder(), wire.copy_mark(bytes(16), 0), 7)
+        copier = wire.PartitionCopier(copies, wire.InterestWatcherBase(), wire.copy_mark(bytes(16), 0), 7)
         self.appender = route.appenders[0] = wire.PartAppender(
             routes, self.sink, copier, lambda: False, lambda callback: callback(True)
         )

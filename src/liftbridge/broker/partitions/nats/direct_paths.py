@@ -18,7 +18,7 @@ from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.native._wire import (
-    CopyHolder,
+    InterestWatcherBase,
     Part,
     PartAppender,
     PartitionCopier,
@@ -36,8 +36,8 @@ class DirectPublishRegistry:
     """The registry of direct paths, on which this server stores publishes without a round trip
     through NATS."""
 
-    def __init__(self, routes: RouteTable, copies: NatsRepublishQueue, holder: CopyHolder) -> None:
-        self._holder = holder
+    def __init__(self, routes: RouteTable, copies: NatsRepublishQueue, interest: InterestWatcherBase) -> None:
+        self._interest = interest
         self._routes = routes
         self.copies = copies
         self._index = SubjectIndex()
@@ -109,7 +109,7 @@ class DirectPublishRegistry:
         """Register a new leader. `confirm` tells a callback whether it still leads."""
         is_shared = partial(self._is_shared, stream.partition_subject(partition_id))
         mark = copy_mark(stream.stream_id.bytes, partition_id)
-        copier = PartitionCopier(self.copies, self._holder, mark, secrets.randbits(64) | 1)
+        copier = PartitionCopier(self.copies, self._interest, mark, secrets.randbits(64) | 1)
         appender = PartAppender(self._routes, sink, copier, is_shared, confirm)
         route = self._routes.get(stream.name.encode())
         if route is not None and route.stream_id == stream.stream_id.bytes:

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 
 import trio
 
-from liftbridge.native._wire import CopyHolder, PartitionCopier
+from liftbridge.native._wire import InterestWatcherBase, PartitionCopier
 from liftbridge.net.nats.traces import SubjectTracer
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.util.wakeup import Wakeup
@@ -29,8 +29,11 @@ FIRST_TRACE_DELAY = 0.5
 MAX_TRACE_DELAY = 8.0
 
 
-class InterestWatcher(CopyHolder):
-    """Decides for all partitions of a server whether they hold copies. Its owner runs the task `run`."""
+class InterestWatcher(InterestWatcherBase):
+    """Decides for all partitions of a server whether they hold copies. Its owner runs the task `run`.
+
+    The base class (`native/wire/copier.pxi`) counts what they hold, and calls `on_busy` and `wake`.
+    """
 
     def __init__(self, tracer: SubjectTracer, read_cycle: ReadCycle) -> None:
         self._tracer = tracer

@@ -21,7 +21,7 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.native._wire import NatsRepublishBuffer
+from liftbridge.native._wire import NatsRepublishQueueBase
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.util.containment import contained
@@ -35,10 +35,11 @@ OVERDUE_SECONDS = 1.0
 logger = logging.getLogger("liftbridge.nats.publishes")
 
 
-class NatsRepublishQueue(NatsRepublishBuffer):
+class NatsRepublishQueue(NatsRepublishQueueBase):
     """A queue that republishes messages to NATS after a local leader has stored them without going through
     NATS.
 
+    The base class (`native/wire/direct.pxi`) queues and sends the copies, and this class has them confirmed.
     The owner must run the task `run`, and call `lose` when the connection `publishes` is lost.
     """
 

@@ -59,7 +59,7 @@ from liftbridge.log import (
     SharedLogResources,
 )
 from liftbridge.log.counting import MessageCount, count_stored
-from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, ReplicaProgress, copy_mark
+from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, ReplicaLogBase, copy_mark
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.util.containment import report_failure
 from liftbridge.util.exception_groups import leaves
@@ -97,7 +97,7 @@ class ReplicaDependencies(NamedTuple):
     clock: Callable[[], int] = time.time_ns
 
 
-class ReplicaLog(ReplicaProgress):
+class ReplicaLog(ReplicaLogBase):
     """The log and the current role of one replica.
 
     The state that changes with every batch is in the base class (`native/wire/progress.pxi`).
