@@ -20,7 +20,6 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.api.publish_servicer import PublishServicer
-from liftbridge.broker.api.publishers import PublisherRegistry
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cursors.store import CursorStore
@@ -52,6 +51,7 @@ from liftbridge.broker.partitions.reading.subscriptions import (
 )
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.publishing.publishers import PublisherRegistry
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.stream_admin.editing import (

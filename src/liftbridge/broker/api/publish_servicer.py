@@ -22,12 +22,12 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from liftbridge.broker.api.ack_inboxes import AckInboxValidator
-from liftbridge.broker.api.publishers import PublisherRegistry
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.publishing.ack_inboxes import AckInboxValidator
+from liftbridge.broker.publishing.publishers import PublisherRegistry
 from liftbridge.broker.publishing.service import PublishService
 from liftbridge.broker.publishing.supervisor import LaneSupervisor, failure_of
 from liftbridge.broker.publishing.waits import (

@@ -17,7 +17,6 @@ import trio
 from liftbridge.broker.api.client_servicer import ApiServicer
 from liftbridge.broker.api.cluster_servicer import ClusterServicer
 from liftbridge.broker.api.explaining import ExplainHandler
-from liftbridge.broker.api.publishers import PUBLISHERS, PublisherRegistry
 from liftbridge.broker.api.queue_servicer import QueueServicer
 from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
@@ -45,6 +44,7 @@ from liftbridge.broker.internal_streams.creation import InternalPartitionAccesso
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.own_messages import OwnMessagePublisher
+from liftbridge.broker.publishing.publishers import PUBLISHERS, PublisherRegistry
 from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, by_cause
 from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.quotas.service import QuotaService

@@ -19,13 +19,13 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.api.publishers import PUBLISHERS
 from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.cursors.listing import PAGE_SIZE, ClusterCursorLister, StreamPartition
 from liftbridge.broker.cursors.store import NO_POSITION
 from liftbridge.broker.groups.admin import describe_members, describe_position, reader_position
 from liftbridge.broker.groups.backlogs import BacklogLookup
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.publishing.publishers import PUBLISHERS
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.requests import NoResponse
 from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup

@@ -31,18 +31,6 @@ SUBSCRIPTIONS = PeerRequest(
 )
 # The maximum number of subscriptions that one server lists.
 MAX_SUBSCRIPTIONS = 10_000
-_AGENT_CHARACTERS = 100
-
-
-def address_of(context: CallContext) -> str:
-    """Return the host and port of a caller."""
-    return context.peer.removeprefix("ipv4:").removeprefix("ipv6:")
-
-
-def agent_of(context: CallContext) -> str:
-    """Return the beginning of a caller's user agent."""
-    agent = next((value for name, value in context.metadata if name == "user-agent"), "")
-    return str(agent)[:_AGENT_CHARACTERS]
 
 
 @dataclass(eq=False, slots=True)
@@ -139,9 +127,9 @@ class SubscriptionRegistry:
         return cluster_pb2.SubscriptionDescription(
             broker=self._broker,
             partition=entry.partition.metadata.id,
-            address=address_of(entry.context),
+            address=entry.context.address,
             client=self._client_of(entry.context),
-            agent=agent_of(entry.context),
+            agent=entry.context.agent,
             group=group,
             # Outside a group, the consumer id is unvalidated client input, so omit it.
             consumer=entry.consumer.consumerId if group else "",

@@ -1,5 +1,5 @@
-# Counts what each gRPC client publishes to each stream. broker/api/publishers.py names the clients, reports them, and
-# removes the idle ones.
+# Counts what each gRPC client publishes to each stream. broker/publishing/publishers.py names the clients, reports
+# them, and removes the idle ones.
 #
 # The clock is read once per batch of requests, and the table is searched only when the stream changes.
 #

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 Metadata = tuple[tuple[str, "str | bytes"], ...]
+_AGENT_CHARACTERS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +25,17 @@ class CallContext:
 
     authority: str = ""
     """The host and port that the client used to connect; "" if unknown."""
+
+    @property
+    def address(self) -> str:
+        """The host and port of the caller."""
+        return self.peer.removeprefix("ipv4:").removeprefix("ipv6:")
+
+    @property
+    def agent(self) -> str:
+        """The beginning of the caller's user agent."""
+        agent = next((value for name, value in self.metadata if name == "user-agent"), "")
+        return str(agent)[:_AGENT_CHARACTERS]
 
     @property
     def has_deadline(self) -> bool:

@@ -7,7 +7,7 @@ the sources are counted there. Both include messages that the leader then refuse
 Invariant: memory is bounded. If there are too many publishers, further ones share less specific names, so
 that a flood of short connections still shows under the name or the host of its client.
 
-Tests: tests/broker/api/test_publishers.py, tests/system/clustering/test_stream_publishers.py.
+Tests: tests/broker/publishing/test_publishers.py, tests/system/clustering/test_stream_publishers.py.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ class PublisherRegistry:
     def counter(self, context: CallContext) -> PublisherCounter:
         """Return a counter for the messages of a caller. It can be reused for later calls."""
         client = self._client_of(context)
-        address = address_of(context)
+        address = context.address
         names = (
-            _PublisherName(client, address, agent_of(context)),
+            _PublisherName(client, address, context.agent),
             _PublisherName(client, address.rpartition(":")[0]),
             _PublisherName(client),
             _PublisherName(),

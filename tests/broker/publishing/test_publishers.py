@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import trio
 
-from liftbridge.broker.api import publishers
-from liftbridge.broker.api.publishers import PublisherRegistry
+from liftbridge.broker.publishing import publishers
+from liftbridge.broker.publishing.publishers import PublisherRegistry
 from liftbridge.native._wire import PublisherCounter, PublisherTable
 from liftbridge.net.rpc import CallContext
 
