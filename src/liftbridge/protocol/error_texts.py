@@ -94,11 +94,6 @@ def reason_in_ack(text: str) -> str:
     return reason_in_text("UNKNOWN", text)
 
 
-def peer_in_text(text: str) -> str:
-    """Return the server that the text of a problem with the cause "unreachable" names."""
-    return text.partition(" cannot be reached: ")[0]
-
-
 def damaged_offsets_in_text(text: str) -> tuple[int, int] | None:
     """Return the first and the last unreadable offset that the text of a DATA_LOSS error names."""
     match = re.search(r"with the offsets (\d+) to (\d+)", text)

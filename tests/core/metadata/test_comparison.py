@@ -2,18 +2,10 @@
 
 from __future__ import annotations
 
-import uuid
-
 import pytest
 from controller_cases import STREAM, TICK, WHERE, Controlled
 from metadata_cases import copy_of
 
-from liftbridge.core.metadata.broker_operations import (
-    AdmitBrokerOperation,
-    RegisterBrokerOperation,
-    ShutdownKind,
-    UnfenceBrokerOperation,
-)
 from liftbridge.core.metadata.comparison import Wait
 from liftbridge.core.metadata.operations import PauseStreamOperation, ResumeStreamOperation
 from liftbridge.core.metadata.replica_operations import (
@@ -166,17 +158,6 @@ def test_eligible_replica_leads_only_after_reporting_its_position():
     cluster.state_positions(a=(1, 9), c=(1, 2))
     cluster.run(SESSION)
     assert cluster.partition.leader == "a"
-
-
-@pytest.mark.parametrize(("level", "expected"), [(1, UnfenceBrokerOperation), (2, AdmitBrokerOperation)])
-def test_new_operations_are_not_proposed_to_old_brokers(level, expected):
-    cluster = Controlled(min_isr=1)
-    cluster.apply(
-        RegisterBrokerOperation("old", uuid.UUID(int=7), feature_level=level, ended=ShutdownKind.CLEAN)
-    )
-    cluster.register("a")
-    cluster.beat("a")
-    assert [type(each) for each in cluster.due()] == [expected]
 
 
 def test_only_replica_leads_at_once():

@@ -203,7 +203,8 @@ def test_available_eligible_replica_leads():
     cluster.apply(WithdrawReplicasOperation("a", cluster.epoch("a"), (WHERE,)))
     partition = cluster.partition
     assert (partition.leader, set(partition.elr)) == ("", {"a", "b"})
-    done = cluster.run(TICK)
+    cluster.state_positions()
+    done = cluster.run(4)  # the election gives b the time of a session to report its log end
     assert done == [ChangeLeadersOperation((LeaderChange(STREAM, 0, partition.epoch, "a"),))]
     assert cluster.partition.leader == "a"
 
@@ -346,6 +347,7 @@ def test_leaders_change_in_batches():
     for number in range(MAX_CHANGES + 10):
         cluster.isr("a", partition=number)
     cluster.apply(WithdrawReplicasOperation("a", cluster.epoch("a"), everywhere))
+    cluster.state_positions()
     (first,) = cluster.due()
     assert len(first.changes) == MAX_CHANGES
     assert cluster.control.next_poll_time() <= cluster.now

@@ -50,12 +50,6 @@ def test_partition_problem_has_its_cause(changes, wanted):
     assert problems_of(stream(partition), partition) == wanted
 
 
-def test_paused_partition_counts_only_if_it_is_replicated():
-    partition = WELL._replace(isr=("a",), paused=True)
-    assert not problems_of(stream(partition), partition, replicates_paused=False)
-    assert not count_problems([stream(partition)], replicates_paused=False)
-
-
 def test_healthy_partitions_are_not_listed():
     shrunk = WELL._replace(id=1, isr=("a", "b"))
     offline = WELL._replace(id=2, isr=(), leader="")

@@ -23,14 +23,12 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import metadata_problem
 from liftbridge.broker.partitions.removal import COPY_KEPT
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
-from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, replicates_paused
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.partition_problems import PartitionProblem, with_problems
 from liftbridge.core.metadata.placement_risks import durability_risks, placement_risks
 from liftbridge.core.metadata.removal import hindrance
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.error_texts import peer_in_text
 from liftbridge.protocol.feature_levels import first_release_with
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import SILENT_CAUSE
@@ -111,7 +109,7 @@ async def describe_cluster(
             entry.problems.extend(
                 each
                 for each in health[broker.id].problems
-                if each.cause != "unreachable" or (each.peer or peer_in_text(each.reason)) not in silent
+                if each.cause != "unreachable" or each.peer not in silent
             )
             if broker.removing and not entry.hindrance:
                 entry.hindrance = next(
@@ -153,13 +151,8 @@ def _describe_risks(
 
 
 def _version_of(broker: RegisteredBroker, health: cluster_pb2.BrokerHealth | None) -> str:
-    """Return the version that a broker reports, or else the one that its feature level implies.
-
-    All releases before 0.4.0 report themselves as 0.1.0.
-    """
-    if health is not None and broker.feature_level >= EXPLICIT_UPGRADE_LEVEL:
-        return health.version
-    return first_release_with(broker.feature_level)
+    """Return the version that a broker reports, or else the one that its feature level implies."""
+    return first_release_with(broker.feature_level) if health is None else health.version
 
 
 def _state_of(broker: RegisteredBroker) -> cluster_pb2.BrokerState:
@@ -178,8 +171,7 @@ def _describe_problems(
 ) -> None:
     rows: dict[tuple[str, int], _TroubledPartition] = {}
     counts: Counter[PartitionProblem] = Counter()
-    replicated = replicates_paused(state.brokers.values())
-    for problems, stream, partition in with_problems(state.streams.values(), replicates_paused=replicated):
+    for problems, stream, partition in with_problems(state.streams.values()):
         counts.update(problems)
         rows[stream.name, partition.id] = _TroubledPartition(min(problems), stream, partition)
     response.offline = counts[PartitionProblem.OFFLINE]

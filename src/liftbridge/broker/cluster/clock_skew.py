@@ -28,7 +28,6 @@ from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, 
 from liftbridge.broker.services import ServerProblem
 from liftbridge.util.quantities import SECOND
 
-# Releases before 0.4.0 do not answer.
 CLOCK = PeerRequest(
     "server.clock",
     NOTHING,

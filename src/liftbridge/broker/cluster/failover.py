@@ -50,13 +50,12 @@ from liftbridge.proto.internal_pb2 import ServerCondition
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.wakeup import Wakeup
 
-# Version 0.4.0 answers this request with the state of its disk alone, and earlier versions do not answer.
 PROVE_FITNESS = PeerRequest("storage.problem", NOTHING, TEXT)
 PROOF_TIMEOUT = 1.0
-# Versions up to 0.7.0 decline this request.
+# Release 0.7.0 declines this request.
 CONDITION = PeerRequest("server.condition", NOTHING, ServerCondition)
 CONDITION_TIMEOUT = 2.0
-# How many servers of the cluster have no link to the one that is asked. Versions up to 0.4.0 do not answer.
+# How many servers of the cluster have no link to the one that is asked.
 COUNT_UNLINKED = PeerRequest("server.unlinked", NOTHING, Codec[int](lambda count: b"%d" % count, int))
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -190,7 +189,7 @@ class FailoverService(BaseServerService):
                 others.append(Condition(answer.has_disk, answer.has_nats, sync, answer.round_trip))
                 round_trips.append(trio.current_time() - began)
             elif answer.declined and not fitness.own_condition().can_store:
-                others.append(Condition())  # an older version, which can still prove that it is fit
+                others.append(Condition())  # release 0.7.0, which can still prove that it is fit
             elif not answer.declined:
                 silent.append(broker)
 

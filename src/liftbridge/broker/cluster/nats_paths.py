@@ -8,10 +8,8 @@ lost, the path is reported as a problem. When probes arrive again, the outage is
 
 A probe arrives after everything that its NATS server has forwarded before, so probes also drain the routes.
 
-Invariants:
-- A path is checked only while both servers are connected to a responsive NATS server. Other failures are
-  reported elsewhere.
-- Servers whose version does not support the request are not checked.
+Invariant: a path is checked only while both servers are connected to a responsive NATS server. Other failures
+are reported elsewhere.
 """
 
 from __future__ import annotations
@@ -98,7 +96,7 @@ class NatsRouteMonitor:
     def is_routed_to(self, broker: str, nats_cluster: str) -> bool:
         """Return False if a leaf node or a gateway is known to lie between a broker and this one.
 
-        `nats_cluster` is that broker's `NatsConnection.cluster_name`, or "" if its version does not tell.
+        `nats_cluster` is that broker's `NatsConnection.cluster_name`, or "" if that is not known.
         """
         own = self._receives.cluster_name
         if nats_cluster:

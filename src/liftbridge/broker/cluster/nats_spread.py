@@ -83,8 +83,6 @@ class NatsSpreader:
         ).items():
             if not isinstance(url, NoResponse):
                 self._others_first[broker, epochs[broker]] = url
-            elif url.declined:  # an older version, whose list is probably the same
-                self._others_first[broker, epochs[broker]] = self._urls[0]
         if not self._others_first:
             return self._choice
         place = sum(each < requests.own for each in epochs)

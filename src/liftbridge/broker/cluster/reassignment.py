@@ -123,13 +123,13 @@ class ReplicaReassigner:
         )
 
     async def _keeps_copies(self, broker: str) -> bool:
-        """Whether a running broker may have copies of former replicas. Releases before 0.7.0 decline."""
+        """Whether a running broker may have copies of former replicas."""
         state = self._controller.state
         if not state.registry.alive(broker):
             return False
         question = internal_pb2.DeparturesQuestion(applied=state.applied_index)
         answer = await self._requests.ask(broker, DEPARTURES, question, DEPARTURES_TIMEOUT)
-        return not (answer.declined if isinstance(answer, NoResponse) else answer.finished)
+        return isinstance(answer, NoResponse) or not answer.finished
 
     def _is_needed(self, broker: str) -> bool:
         """Whether a broker is the controller or is needed for the Raft majority."""

@@ -21,7 +21,6 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
-from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
@@ -127,8 +126,7 @@ class ClusterService(BaseServerService):
             metrics.gauge(name, text, value)
         text = "Partitions of the cluster that have problems or are being moved, by kind."
         by_problem = metrics.gauge("cluster_partitions", text)
-        replicated = replicates_paused(state.brokers.values())
-        counted = count_problems(state.streams.values(), replicates_paused=replicated)
+        counted = count_problems(state.streams.values())
         for problem in PartitionProblem:
             by_problem.add(counted[problem], trouble=problem.name.lower())
         text = "Partitions that got a leader which may lack committed messages."

@@ -74,8 +74,8 @@ PROOF_POLL_INTERVAL = 0.05
 # The maximum number of partitions with a stalled leader that one heartbeat reports. Any others are reported
 # after these partitions have new leaders.
 STALLED_PER_HEARTBEAT = 1024
-# How a doubtful log is reported. A controller of an earlier release would wait only for the eligible replicas
-# if it got the value 1.
+# How a doubtful log is reported. A controller of release 0.7.0 would wait only for the eligible replicas if
+# it got the value 1.
 _AWAITS_ALL = 2
 
 Positions = Callable[[Collection[PartitionKey]], Mapping[PartitionKey, LogEndPosition]]

@@ -21,7 +21,6 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.requests import NOTHING, Codec, PeerRequest
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
 
 STOPS = PeerRequest("server.stops", NOTHING, Codec[bool](lambda stops: b"1" if stops else b"", bool))
@@ -67,16 +66,14 @@ class SafeShutdownWaiter:
         absent = [each.id for each in self._state.brokers.values() if each.state is BrokerState.FENCED]
         if absent:
             return f"{', '.join(sorted(absent))} {'is' if len(absent) == 1 else 'are'} down or still starting"
-        paused = replicates_paused(self._state.brokers.values())
         count = 0
         async for stream in in_slices(list(self._state.streams.values())):
-            problems = count_problems([stream], replicates_paused=paused)
-            count += problems[PartitionProblem.UNDER_REPLICATED]
+            count += count_problems([stream])[PartitionProblem.UNDER_REPLICATED]
         return f"{count} partition{'s lack' if count > 1 else ' lacks'} a replica in sync" if count else ""
 
     async def _any_peer_stays(self) -> bool:
         """Whether any connected server will keep running."""
         requests = self._cluster.requests
         responses = await requests.ask_all(requests.linked(), STOPS, None, REQUEST_TIMEOUT)
-        # A connected server that does not answer may just be slow, busy or too old for the request.
+        # A connected server that does not answer may just be slow or busy.
         return any(responses.get(server) is not True for server in requests.linked())

@@ -70,7 +70,7 @@ class ElectionFacts:
     Attributes:
         available: the replicas whose brokers are alive and send heartbeats.
         reports: the log ends that replicas have reported.
-        compares_logs: false if there is only one replica, or if older servers cannot report their log ends.
+        compares_logs: false if there is only one replica.
         is_grace_over: whether replicas that are starting have had the time to report.
         recovery_candidates: the replicas that may lead if no eligible one is available.
         is_recoverable: whether those are the last known replicas, and all of them are alive.

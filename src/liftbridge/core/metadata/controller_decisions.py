@@ -64,7 +64,6 @@ from liftbridge.core.metadata.comparison import (
     judge_election,
 )
 from liftbridge.core.metadata.elections import LeaderCandidateRanker, is_recoverable
-from liftbridge.core.metadata.features import COMPARISON_LEVEL, replicates_paused
 from liftbridge.core.metadata.groups import choose_coordinator
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operations import ChangeCoordinatorOperation, Operation
@@ -384,16 +383,15 @@ class ControllerDecisionMaker:
     def _admit(self, record: RegisteredBroker) -> AdmitBrokerOperation | UnfenceBrokerOperation:
         """Return the operation that unfences a broker.
 
-        If the broker shares a partition with other brokers, prefer `AdmitBrokerOperation`, which leaves
+        If the broker shares a partition with other brokers, that is `AdmitBrokerOperation`, which leaves
         elections until the controller has compared the replicas' logs.
         """
         shares = any(
             record.id in partition.replicas and len(partition.replicas) > 1
             for _, partition in self._partitions()
         )
-        operation = AdmitBrokerOperation(record.id, record.epoch)
-        if shares and self._state.permits(operation):
-            return operation
+        if shares:
+            return AdmitBrokerOperation(record.id, record.epoch)
         return UnfenceBrokerOperation(record.id, record.epoch)
 
     def _fence(self, record: RegisteredBroker, now: float) -> FenceBrokerOperation:
@@ -571,7 +569,7 @@ class ControllerDecisionMaker:
         facts = ElectionFacts(
             available={broker for broker in partition.replicas if self._may_lead(broker, now)},
             reports=self._current_log_ends(key, partition),
-            compares_logs=self._compares_logs(partition),
+            compares_logs=len(partition.replicas) > 1,
             is_grace_over=now >= self._end_of_grace(key, partition, now),
             recovery_candidates=self._recovery_candidates(stream, partition),
             is_recoverable=is_recoverable(partition, self._state.registry),
@@ -593,12 +591,6 @@ class ControllerDecisionMaker:
         since = max(min(first_seen, default=now), self._leaderless_since[key])
         timeout = _COMPARISON_TIMEOUT * self._session_timeout
         return min(max([since, *first_seen]) + timeout, since + 2 * timeout)
-
-    def _compares_logs(self, partition: PartitionRecord) -> bool:
-        """Whether the logs of a partition are compared before one of its replicas leads."""
-        is_supported = self._state.feature_level >= COMPARISON_LEVEL
-        is_open = not partition.paused or replicates_paused(self._state.brokers.values())
-        return is_supported and len(partition.replicas) > 1 and is_open
 
     def _transfer_changes(
         self, ranker: LeaderCandidateRanker, leader_counts: dict[str, int], now: float
@@ -652,7 +644,7 @@ class ControllerDecisionMaker:
     def _replicas_to_ask(self, stream: StreamRecord, partition: PartitionRecord) -> tuple[str, ...]:
         """Return the replicas of a leaderless partition that are asked for their log ends."""
         alive = self._state.registry.alive
-        if self._compares_logs(partition) and any(map(alive, partition.elr)):
+        if len(partition.replicas) > 1 and any(map(alive, partition.elr)):
             return tuple(filter(alive, partition.replicas))
         return self._recovery_candidates(stream, partition)
 

@@ -1,7 +1,6 @@
 """Finds the partitions with problems, and those that are being moved, for operators.
 
-If the cluster replicates paused partitions (`replicates_paused` in `features.py`), they are checked like
-running partitions. Otherwise the size of their ISR is not checked.
+Paused partitions are checked like running ones, because their replicas stay in sync too.
 """
 
 from __future__ import annotations
@@ -22,19 +21,14 @@ class PartitionProblem(IntEnum):
     MOVING = 3  # a reassignment adds or removes replicas
 
 
-def problems_of(
-    stream: StreamRecord, partition: PartitionRecord, *, replicates_paused: bool = True
-) -> frozenset[PartitionProblem]:
-    """Return all problems of a partition. The ISR of an offline partition is not checked.
-
-    `replicates_paused`: whether paused partitions are replicated (`features.py`).
-    """
+def problems_of(stream: StreamRecord, partition: PartitionRecord) -> frozenset[PartitionProblem]:
+    """Return all problems of a partition. The ISR of an offline partition is not checked."""
     problems = set()
     if partition.moving:
         problems.add(PartitionProblem.MOVING)
     if not partition.leader:
         problems.add(PartitionProblem.OFFLINE)
-    elif replicates_paused or not partition.paused:
+    else:
         if len(partition.isr) < partition.required_isr(stream.guarantees):
             problems.add(PartitionProblem.UNDER_MIN_ISR)
         staying = set(partition.replicas).difference(partition.adding, partition.removing)
@@ -44,18 +38,15 @@ def problems_of(
 
 
 def with_problems(
-    streams: Iterable[StreamRecord], *, replicates_paused: bool = True
+    streams: Iterable[StreamRecord],
 ) -> Iterator[tuple[frozenset[PartitionProblem], StreamRecord, PartitionRecord]]:
     for stream in streams:
         for partition in stream.partitions:
-            problems = problems_of(stream, partition, replicates_paused=replicates_paused)
+            problems = problems_of(stream, partition)
             if problems:
                 yield problems, stream, partition
 
 
-def count_problems(
-    streams: Iterable[StreamRecord], *, replicates_paused: bool = True
-) -> Counter[PartitionProblem]:
+def count_problems(streams: Iterable[StreamRecord]) -> Counter[PartitionProblem]:
     """Return the number of partitions with each problem."""
-    every = with_problems(streams, replicates_paused=replicates_paused)
-    return Counter(problem for problems, _, _ in every for problem in problems)
+    return Counter(problem for problems, _, _ in with_problems(streams) for problem in problems)
