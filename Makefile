@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h'
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-all test-long mutants torture sim virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-acked virtual-repeat planted-bugs chaos chaos-mirrors chaos-nats busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-all test-long mutants torture sim search planted-bugs chaos model sim-bugs fuzz compatibility check docs proto bench bench-check wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -29,22 +29,12 @@ help:
 	@echo "make mutants  list the mutations of MUTANTS='liftbridge.core.raft.quorum.*' that no test detects"
 	@echo "make torture test the log under kills, disk errors and power loss, for about an hour"
 	@echo "make sim     run the protocol cores in SEEDS=10000 simulated clusters; KIND=consensus runs only Raft"
-	@echo "make virtual-matrix  run each fault against each role, then pairs, in virtual time for MINUTES=60"
-	@echo "make virtual-random  run random settings and faults at delicate moments, in virtual time for MINUTES=60"
-	@echo "make virtual-damage  damage each kind of file in each way, in every combination of three choices"
-	@echo "make virtual-groups  fail servers and members of consumer groups, in virtual time for MINUTES=60"
-	@echo "make virtual-nats  fail NATS servers and ours under plain messages, in virtual time for MINUTES=60"
-	@echo "make virtual-interest  let NATS subscribers come and go while copies are dropped, in virtual time for MINUTES=60"
-	@echo "make virtual-isolation  check latencies and refusals beside a slow or full server, in virtual time for MINUTES=60"
-	@echo "make virtual-acked  change leaders on congested links, and look for lost LEADER acks, for MINUTES=60"
-	@echo "make virtual-repeat  check that a hundred random runs give the same log twice"
+	@echo "make search  run the real server under faults in virtual time, for MINUTES=60 of CPU time;"
+	@echo "             KIND=all, matrix, random, damage, groups, nats, interest, isolation, acked or repeat"
 	@echo "make planted-bugs  plant bugs in the real code, and check that each is found; BUGS= selects some"
-	@echo "make chaos   run real servers under faults for MINUTES=5, and check the clients' history"
-	@echo "make chaos-mirrors  run a cluster and its mirror under faults for MINUTES=5"
-	@echo "make chaos-nats  check that FAULTS=20 failures of NATS servers and RESTARTS=10 rolling restarts lose nothing"
-	@echo "make busy-machine  check that no leader changes in MINUTES=20 of overloaded processors and disk"
+	@echo "make chaos   run real servers under faults, and check the clients' history;"
+	@echo "             KIND=cluster, mirrors, nats, busy-machine or disk"
 	@echo "make model   compare real servers with a model over MINUTES=60 of random steps"
-	@echo "make disk-faults  inject FAULTS=1000 file corruptions; SYSTEM=jetstream tests JetStream instead"
 	@echo "make sim-bugs  break protocol rules, and check that the simulation detects each one"
 	@echo "make compatibility  run the tests of each documented feature, write docs/reference/compatibility.md"
 	@echo "make screenshots  write screenshots of the console to build/console and docs/images; needs Chromium"
@@ -94,7 +84,7 @@ $(VENV)/.docs: $(VENV)/.built
 CORES := $(shell getconf _NPROCESSORS_ONLN)
 PYTEST_BY_FILE = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 
-# tests/support/suites.py says which tests are in which suite.
+# Folders and marks decide the suite of a test (tests/support/suites.py).
 test: WORKERS = $(shell expr $(CORES) + 2)
 test: build $(VENV)/.test
 	$(PYTEST_BY_FILE) --suite quick
@@ -128,57 +118,44 @@ torture: $(VENV)/.test
 # The seeds rotate through the profiles. Runs are deterministic, so raise FIRST to explore new ones.
 SEEDS ?= 10000
 FIRST ?= 0
-KIND ?= cluster
+sim: KIND = cluster
 sim: build
 	$(BIN)/liftbridge sim $(KIND) --seed $(FIRST) --seeds $(SEEDS)
 
-MINUTES ?= 5
-SERVERS ?= 3
-PROFILE ?= everything
-chaos: $(VENV)/.test
-	$(BIN)/python tests/system/chaos/chaos.py --minutes $(MINUTES) --servers $(SERVERS) --profile $(PROFILE) \
-	  $(if $(TLS),--tls) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
-	  $(if $(SERVER_SOURCE),--server-source $(SERVER_SOURCE))
-
 # MINUTES is the CPU time of all workers together, and 0 means no limit. A search continues where the last one stopped.
-virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-acked virtual-repeat planted-bugs: MINUTES = 60
-virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-acked virtual-repeat planted-bugs: WORKERS ?= $(CORES)
-virtual-matrix virtual-random virtual-damage virtual-groups virtual-nats virtual-interest virtual-isolation virtual-acked virtual-repeat: $(VENV)/.test
-	$(BIN)/python tests/virtual/search.py $(@:virtual-%=%) --minutes $(MINUTES) --workers $(WORKERS) --lines \
+search planted-bugs: MINUTES = 60
+search planted-bugs: WORKERS ?= $(CORES)
+search: KIND = all
+search: $(VENV)/.test
+	tests/python tests/virtual/search.py $(KIND) --minutes $(MINUTES) --workers $(WORKERS) --lines \
 	  $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only '$(ONLY)') $(if $(FAILURES),--failures $(FAILURES))
 
 planted-bugs: $(VENV)/.test
-	$(BIN)/python tests/planted/hunt.py --minutes $(MINUTES) --workers $(WORKERS) $(BUGS)
+	tests/python tests/planted/hunt.py --minutes $(MINUTES) --workers $(WORKERS) $(BUGS)
 
-chaos-mirrors: $(VENV)/.test
-	$(BIN)/python tests/system/chaos/mirrors.py --minutes $(MINUTES)
-
-RESTARTS ?= 10
-chaos-nats: FAULTS = 20
-chaos-nats: $(VENV)/.test
-	$(BIN)/python tests/system/chaos/nats_failures.py --faults $(FAULTS) --restarts $(RESTARTS) \
-	  $(if $(TLS),--tls) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
+# Each kind is a program in tests/system/chaos, whose --help has its options and their defaults.
+CHAOS_cluster = chaos $(if $(SERVERS),--servers $(SERVERS)) $(if $(PROFILE),--profile $(PROFILE))
+CHAOS_mirrors = mirrors
+CHAOS_nats = nats_failures $(if $(RESTARTS),--restarts $(RESTARTS))
+CHAOS_busy-machine = busy_machine
+CHAOS_disk = disk_faults $(if $(SYSTEM),--system $(SYSTEM))
+chaos: KIND = cluster
+chaos: $(VENV)/.test
+	$(if $(CHAOS_$(KIND)),,$(error KIND must be cluster, mirrors, nats, busy-machine or disk))
+	tests/python -m chaos.$(CHAOS_$(KIND)) $(if $(MINUTES),--minutes $(MINUTES)) \
+	  $(if $(FAULTS),--faults $(FAULTS)) $(if $(TLS),--tls) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
 	  $(if $(SERVER_SOURCE),--server-source $(SERVER_SOURCE))
-
-busy-machine: MINUTES = 20
-busy-machine: $(VENV)/.test
-	$(BIN)/python tests/system/chaos/busy_machine.py --minutes $(MINUTES)
 
 model: MINUTES = 60
 model: $(VENV)/.test
-	$(BIN)/python tests/system/model/long_run.py --minutes $(MINUTES)
-
-FAULTS ?= 1000
-SYSTEM ?= liftbridge
-disk-faults: $(VENV)/.test
-	$(BIN)/python tests/system/chaos/disk_faults.py --faults $(FAULTS) --system $(SYSTEM)
+	tests/python -m model.long_run --minutes $(MINUTES)
 
 sim-bugs: $(VENV)/.test
 	$(BIN)/python tests/sim/sensitivity.py
 
 screenshots: $(VENV)/.test
 	$(PIP) install --quiet --group browser
-	PYTHONPATH=tests/support $(BIN)/python tests/console/screenshots.py
+	tests/python tests/console/screenshots.py
 
 compatibility: $(VENV)/.test
 	$(BIN)/python tests/system/conformance/compatibility.py docs/reference/compatibility.md

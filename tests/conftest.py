@@ -65,7 +65,7 @@ LONGEST_FIRST = (
 
 
 def pytest_addoption(parser):
-    parser.addoption("--suite", choices=list(suites.PATHS), help="run one suite of tests/support/suites.py")
+    parser.addoption("--suite", choices=suites.SUITES, help="run one suite of tests/support/suites.py")
 
 
 def pytest_configure(config):
@@ -143,8 +143,7 @@ def pytest_collection_modifyitems(config, items):
     if suites.selected:
         kept, deselected = [], []
         for item in items:
-            marks = (mark.name for mark in item.iter_markers())
-            suite = suites.suite_of(item.path / item.originalname, marks)
+            suite = suites.suite_of(item.path, {mark.name for mark in item.iter_markers()})
             (kept if suite == suites.selected else deselected).append(item)
         config.hook.pytest_deselected(items=deselected)
         items[:] = kept

@@ -18,13 +18,14 @@ jobs:
       fail-fast: false
       matrix:
         target:
-          - virtual-matrix
-          - virtual-damage
-          - virtual-random
-          - virtual-isolation
-          - virtual-groups
-          - virtual-nats
-          - virtual-interest
+          - search KIND=matrix
+          - search KIND=damage
+          - search KIND=random
+          - search KIND=isolation
+          - search KIND=groups
+          - search KIND=nats
+          - search KIND=interest
+          - search KIND=acked
           - planted-bugs
           - fuzz
     steps:
@@ -34,6 +35,6 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: "3.12"
-      - run: make "$TARGET" MINUTES=120 SEED="$GITHUB_RUN_NUMBER" FUZZ_SECONDS=420
+      - run: xargs <<<"$TARGET" make MINUTES=120 SEED="$GITHUB_RUN_NUMBER" FUZZ_SECONDS=420
         env:
           TARGET: ${{ matrix.target }}

@@ -52,6 +52,7 @@ def interrupted(interrupt, *arguments: object, directory: Path) -> "tuple[int, s
         return status, err.read()
 
 
+@pytest.mark.quick
 def test_ingest_stores_every_message(tmp_path):
     out, err = bench(
         "ingest", "--messages", MESSAGES, "--sync", "both", "--repeat", 2, "--json", cwd=tmp_path

@@ -47,9 +47,8 @@ ROWS = {
         [[name, "never", "liftbridge"]] for name in ("after kill -9", "after kill -9, no index files")
     ],
 }
-FIRST_LINES = f"""
+FIRST_LINES = """
 import dataclasses, sys
-sys.path.insert(0, {str(BENCHMARKS)!r})
 import run
 
 run.SECTIONS = [dataclasses.replace(section, lines=section.lines[:1]) for section in run.SECTIONS]
@@ -65,7 +64,8 @@ def test_make_bench_prints_a_table_for_each_section(tmp_path):
     names = [word for section in ROWS for word in ("--only", section)]
     plots = soak([], ["--plots", "plots"]) if importlib.util.find_spec("matplotlib") else []
     arguments = [*names, *plots, "--share", soak(0.001, 0.002), "--repeat", 1]
-    done = run_python(*program, *arguments, folder=tmp_path, seconds=200)
+    importable = {"PYTHONPATH": str(BENCHMARKS)}
+    done = run_python(*program, *arguments, folder=tmp_path, seconds=200, environment=importable)
     assert done.status == 0, done.err
     for section, lines in expected.items():
         assert [row[:3] for row in rows(done.out, section)] == [row for line in lines for row in line]

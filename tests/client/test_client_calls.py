@@ -18,6 +18,8 @@ import liftbridge.client as lc
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):

@@ -16,6 +16,8 @@ import liftbridge.client as lc
 import liftbridge.tables
 from liftbridge.client import sync
 
+pytestmark = pytest.mark.quick
+
 
 def family(kind):
     return {kind}.union(*map(family, kind.__subclasses__()))

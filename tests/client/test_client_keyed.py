@@ -17,6 +17,8 @@ import liftbridge.client as lc
 from liftbridge.client import sync
 from liftbridge.proto import api_pb2, cluster_pb2
 
+pytestmark = pytest.mark.quick
+
 KEYS = [b"key %d" % number for number in range(20)]
 TOMBSTONES = {"compact_enabled": True, "compact_tombstones": True}
 

@@ -16,6 +16,8 @@ from liftbridge.client.errors import StatusCode
 from liftbridge.proto.api_pb2 import Ack
 from liftbridge.protocol.reasons import Reason
 
+pytestmark = pytest.mark.quick
+
 
 async def unavailable(*args, **kwargs):
     raise lc.UnavailableError(StatusCode.UNAVAILABLE, "no server")

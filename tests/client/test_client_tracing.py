@@ -25,6 +25,8 @@ import liftbridge.client as lc
 from liftbridge.client import sync
 from liftbridge.client._tracing import spans
 
+pytestmark = pytest.mark.quick
+
 FOREIGN = 0x0AF7651916CD43DD8448EB211C80319C
 TRACEPARENT = f"00-{FOREIGN:032x}-b7ad6b7169203331-01"
 

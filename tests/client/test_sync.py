@@ -22,6 +22,8 @@ import liftbridge.client as lc
 from liftbridge.client import sync
 from liftbridge.client._sync import loop as sync_loop
 
+pytestmark = pytest.mark.quick
+
 CLASSES = ["Client", "Cluster", "Publisher", "PublishFuture", "Subscription", "Consumer", "Queue", "Job"]
 # What the client's own tasks and the command line call.
 INTERNAL = {

@@ -15,6 +15,8 @@ from liftbridge.console.actions import ACTIONS
 from liftbridge.console.arguments import OFFERED_SETTINGS, ActionArguments, choices_of, setting, setting_flag
 from liftbridge.console.responses import ApiError
 
+pytestmark = pytest.mark.quick
+
 parser_of = functools.cache(_parser)
 EXAMPLES = {
     "create-stream": {

@@ -6,6 +6,8 @@ from console_support import nobody, opened
 
 from liftbridge.proto import api_pb2
 
+pytestmark = pytest.mark.quick
+
 
 def publish(stubs, stream, count, partition=0, **fields):
     for number in range(count):

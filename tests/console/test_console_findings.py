@@ -18,6 +18,8 @@ from liftbridge.client._cluster.upgrades import UpgradeStatus
 from liftbridge.console.findings import level_of, shown_findings
 from liftbridge.console.snapshot import ClusterSnapshot
 
+pytestmark = pytest.mark.quick
+
 
 def partition(number=0, **fields):
     defaults = {"leader": "a", "replicas": ("a", "b", "c"), "isr": ("a", "b", "c"), "min_isr": 1}

@@ -11,6 +11,8 @@ from liftbridge.client import Message
 from liftbridge.console.message_model import MessageFilter, bytes_document
 from liftbridge.proto import api_pb2
 
+pytestmark = pytest.mark.quick
+
 
 def publish(stubs, stream, values, partition=None, **fields):
     """Publish values, in turn to three partitions unless one is given."""

@@ -16,7 +16,7 @@ from rounds import soak
 
 from liftbridge.log.manifest import MANIFEST_FILE, Manifest
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
 RECORDS = 60
 OPTIONS = {"segment_max_bytes": 700, "retention_max_messages": 40}

@@ -19,6 +19,8 @@ from rounds import calls_of, soak
 
 from liftbridge.log import LogDamagedError
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = {"segment_max_bytes": 700, "compact_min_dirty_ratio": 0}
 EXPIRED = HOUR  # for every run, and whoever reads
 RUN = f"""

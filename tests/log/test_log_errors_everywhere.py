@@ -18,6 +18,8 @@ from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.workload import EVERYTHING, random_script
 from rounds import calls_of, soak
 
+pytestmark = pytest.mark.slow
+
 WRITING = (Kind.CREATE, Kind.WRITE, Kind.RESIZE, Kind.ALLOCATE, Kind.RENAME, Kind.MKDIR, Kind.LINK, Kind.SYNC)
 FAILURES = {
     "full, once": (WRITING, Action.FAIL, errno.ENOSPC, False),

@@ -17,6 +17,8 @@ from rounds import soak
 from liftbridge.client import sync
 from liftbridge.log import Log, LogOptions
 
+pytestmark = pytest.mark.slow
+
 CODINGS = {
     "plain": {},
     "compressed": {"compression": "zstd"},

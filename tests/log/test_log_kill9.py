@@ -17,6 +17,8 @@ from disk.writer import OPTIONS, POLICIES, TOO_EARLY
 from log_helpers import expected, open_log, read_all
 from rounds import soak
 
+pytestmark = pytest.mark.slow
+
 CYCLES = soak(6, 20 * ROUNDS)
 # Lines told before the kill, at most: under `always` each waits for the disk.
 LINES = {"always": 8, "interval": 60, "never": 60}

@@ -14,7 +14,7 @@ from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.workload import EVERYTHING, random_script
 from rounds import calls_of, soak
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
 AGAIN = [("open", 0), ("append", 14), ("sync", 0), ("append", 1), ("retain", 0), ("open", 0)]
 

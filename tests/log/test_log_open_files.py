@@ -2,13 +2,13 @@
 
 import gc
 import os
-import sys
 import tempfile
 import threading
 from collections import OrderedDict
 from pathlib import Path
 
 import pytest
+import search_path
 from disk.torture import ROUNDS
 from harness import run_python
 from log_helpers import (
@@ -290,8 +290,8 @@ def test_threads_use_more_logs_than_the_descriptor_limit(tmp_path, few):
 @pytest.mark.slow
 def test_thousands_of_logs_work_with_few_descriptors(tmp_path):
     """It runs in its own process, because earlier tests may have left threads."""
-    code = f"import sys; sys.path[:] = {sys.path!r}; import {__name__}; {__name__}.use_thousands_of_logs()"
-    done = run_python("-c", code, folder=tmp_path, seconds=1700)
+    code = f"import {__name__}; {__name__}.use_thousands_of_logs()"
+    done = run_python("-c", code, folder=tmp_path, seconds=1700, environment=search_path.inherited())
     assert done.status == 0, done.err
 
 

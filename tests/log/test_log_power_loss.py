@@ -17,6 +17,8 @@ from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.workload import OPTIONS, random_script
 from rounds import soak
 
+pytestmark = pytest.mark.slow
+
 
 def each_synced(script):
     """Every batch synced before the next one comes."""

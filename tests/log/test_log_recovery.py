@@ -5,9 +5,9 @@ import random
 import re
 import shutil
 import signal
-from pathlib import Path
 
 import pytest
+import search_path
 from harness import start_python
 from log_helpers import (
     BATCH_HEADER,
@@ -29,7 +29,6 @@ from liftbridge.log import Log, LogMissingError, LogOptions, delete_log
 WRITER = """
 import os, sys
 from pathlib import Path
-sys.path.insert(0, sys.argv[2])
 from log_helpers import numbered, open_log
 log = open_log(Path(sys.argv[1]), segment_max_bytes=20_000)
 while True:
@@ -58,8 +57,8 @@ def test_log_recovers_after_a_kill_at_any_moment(tmp_path):
     synced = 0
     for _ in range(6):
         read, write = os.pipe()
-        words = ["-c", WRITER, str(directory), str(Path(__file__).parents[1] / "support")]
-        writer = start_python(words, {}, (0, write, 2))
+        words = ["-c", WRITER, str(directory)]
+        writer = start_python(words, search_path.inherited(), (0, write, 2))
         os.close(write)
         with open(read) as output:
             for _ in range(chance.randint(1, 30)):

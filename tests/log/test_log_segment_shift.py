@@ -10,7 +10,7 @@ from log_helpers import numbered, numbers, open_log, open_recorded, read_all
 
 from liftbridge.log.manifest import MANIFEST_FILE, Manifest
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
 RECORDS, START = 100, 28  # the shift needs three steps
 SHORTEN = f"""

@@ -1,10 +1,10 @@
 """Short nonblocking reads are not taken for damage (readv(2), BUGS)."""
 
-import os
 import subprocess
 import sys
 
 import pytest
+import search_path
 
 SHORT_READS = """
 #define _GNU_SOURCE
@@ -45,7 +45,7 @@ def test_short_nonblocking_read_is_not_damage(tmp_path):
     (tmp_path / "short.c").write_text(SHORT_READS)
     library = tmp_path / "short.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, tmp_path / "short.c"], check=True)
-    environment = {**os.environ, "LD_PRELOAD": str(library), "PYTHONPATH": os.pathsep.join(sys.path)}
+    environment = search_path.inherited() | {"LD_PRELOAD": str(library)}
     command = [sys.executable, "-c", READER, str(tmp_path / "log")]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert (done.stdout.splitlines(), done.stderr) == (["would wait True"] * 3, "")

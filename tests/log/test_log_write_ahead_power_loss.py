@@ -17,7 +17,7 @@ from disk.write_ahead import CAPACITY, MUTANTS, REMOVALS, Expected
 WRAP_AROUND = ["start", *["round"] * 12, "alone", "round", "bulk", *["round"] * 14, "stop"]
 FAILING = ["start", *["round"] * 10, "reopen", "reopen", "round", "round"]
 THREADS = pytest.mark.parametrize("native", [True, False], ids=["native", "workers"])
-pytestmark = pytest.mark.timeout(100 * ROUNDS + 60)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(100 * ROUNDS + 60)]
 
 
 def around(step):

@@ -184,10 +184,12 @@ def run_command(
     return finish(start_command(arguments, environment), stdin, seconds)
 
 
-def run_python(*words: object, folder: Path, seconds: float) -> Done:
+def run_python(
+    *words: object, folder: Path, seconds: float, environment: dict[str, str] | None = None
+) -> Done:
     """Run a program of ours that starts servers, as `python WORDS` in this folder, to its end. Nothing waits
     for the disk."""
-    environment = {**os.environ, **no_sync.SWITCH}
+    environment = {**os.environ, **no_sync.SWITCH, **(environment or {})}
     return finish(_start([sys.executable, *map(str, words)], environment, folder=folder), b"", seconds)
 
 

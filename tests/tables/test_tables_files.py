@@ -18,6 +18,8 @@ from liftbridge.client import sync
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.tables import TableError, table
 
+pytestmark = pytest.mark.quick
+
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef"}
 STREAMS = {
     "plain": {"partitions": 3, "segment_max_bytes": 4000},

@@ -1,6 +1,6 @@
 """Runs one scenario with one or many seeds. A failed test prints the command that repeats it.
 
-    python tests/virtual/run.py test_virtual_failover.py::test_leader_is_killed leader=other --seeds 1-20
+    tests/python tests/virtual/run.py test_virtual_failover.py::test_leader_is_killed leader=other --seeds 1-9
 
 The exit status is 1 if any run fails.
 """

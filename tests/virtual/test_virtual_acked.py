@@ -1,7 +1,7 @@
 """A leader that is alive loses no message that it has acked, whatever makes it give up its partition.
 
 Its links are congested, so that its followers lack seconds of the messages that it has acked with the policy
-LEADER. Every way to change a live leader belongs in `CAUSES`. `make virtual-acked` searches.
+LEADER. Every way to change a live leader belongs in `CAUSES`. `make search KIND=acked` searches.
 """
 
 import itertools

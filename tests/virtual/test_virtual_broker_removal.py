@@ -143,6 +143,7 @@ async def test_removed_server_rejoins_with_old_data(cluster, restarted):
     await wait_state("s1", gone, "ACTIVE")
 
 
+@pytest.mark.quick
 @scenario
 async def test_rebalance_to_new_servers_causes_no_client_errors(cluster):
     async def replica_counts():

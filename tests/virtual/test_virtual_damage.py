@@ -1,6 +1,6 @@
 """Damages the files of servers, and checks that every acked message that any disk still has is served.
 
-`make virtual-damage` runs every combination of three choices. A case is written
+`make search KIND=damage` runs every combination of three choices. A case is written
 FILE,DAMAGE,ROLE,STATE,OTHERS,ACTIVITY,PAST. The seed chooses the victim, the bytes that are damaged,
 whether the last messages were acked just before a kill, and whether the victim's next start is interrupted.
 

@@ -71,6 +71,7 @@ async def leave_stuck_copy(cluster):
     await wait_kept("s2", "s1 lacks the offsets 3 to 3")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("replicas", ["s1,s2", "s1,s2,s3"])
 @scenario
 async def test_unnoticed_bad_byte_is_repaired_before_the_other_replicas_go(cluster, replicas):

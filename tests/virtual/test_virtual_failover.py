@@ -19,6 +19,7 @@ from virtual_cluster.steps import (
 )
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("leader", ["controller", "other"])
 @scenario
 async def test_leader_is_killed(cluster, leader):

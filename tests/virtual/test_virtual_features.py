@@ -23,6 +23,8 @@ from virtual_cluster.world import world
 
 from liftbridge.client import AckPolicy
 
+pytestmark = pytest.mark.quick
+
 
 @scenario
 async def test_group_gets_a_new_coordinator_and_skips_nothing(cluster):

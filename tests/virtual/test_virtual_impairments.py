@@ -79,6 +79,7 @@ async def test_impaired_leader_leaves_says_why_and_returns(cluster, fault, role)
     assert (await read_all(cluster))[: len(acked)] == acked
 
 
+@pytest.mark.quick
 @scenario
 async def test_slow_leader_loses_no_message_that_it_has_acked_alone(cluster):
     """It learns late that it was replaced, while its own clients keep it busy."""

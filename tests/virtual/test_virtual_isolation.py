@@ -1,4 +1,7 @@
-"""A slow, full or dead server delays only the work that depends on it. `make virtual-isolation` searches."""
+"""A slow, full or dead server delays only the work that depends on it.
+
+`make search KIND=isolation` tries many cases.
+"""
 
 import pytest
 import trio

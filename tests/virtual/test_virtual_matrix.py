@@ -1,6 +1,6 @@
 """Faults against roles under load: alone, with a restart of the other servers, and in pairs.
 
-`make virtual-matrix` runs all combinations. A case is written FAULT@ROLE. The seed chooses how often
+`make search KIND=matrix` runs all combinations. A case is written FAULT@ROLE. The seed chooses how often
 snapshots are taken and how long faults last.
 """
 

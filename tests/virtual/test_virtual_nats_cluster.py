@@ -282,6 +282,7 @@ async def test_gap_includes_what_only_listeners_had_before_they_lost_nats(cluste
     assert await plain.finish(allow_gaps=True) == []
 
 
+@pytest.mark.quick
 @scenario
 async def test_machine_of_the_leader_dies_with_its_nats_server(cluster):
     plain = await flowing(cluster)

@@ -1,4 +1,4 @@
-"""Random settings, and overlapping faults at delicate moments. `make virtual-random` tries many seeds.
+"""Random settings, and overlapping faults at delicate moments. `make search KIND=random` tries many seeds.
 
 A run has two episodes. In each, a first fault hits a healthy cluster during an operation. More faults
 follow while the cluster reacts, or just after it has recovered, and then all end in a random order. Half of

@@ -108,6 +108,7 @@ async def test_status_names_the_way_back_after_two_disks_are_lost(cluster):
     assert await own_values("s1", len(VALUES)) == VALUES
 
 
+@pytest.mark.quick
 @scenario
 async def test_replicas_and_min_isr_return_as_servers_join(cluster):
     await form_filled(cluster, {"activity.stream.enabled": True})

@@ -103,6 +103,7 @@ async def test_resumed_partition_serves_no_old_messages_before_the_next_check(cl
     await wait_removed(cluster)
 
 
+@pytest.mark.quick
 @scenario
 async def test_closed_logs_are_opened_only_when_they_are_due(cluster):
     await form_quiet(cluster, size=1)

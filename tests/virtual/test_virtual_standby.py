@@ -67,6 +67,7 @@ async def test_leader_fails(cluster, fault, seconds):
     assert await plain.finish() == []
 
 
+@pytest.mark.quick
 @scenario
 async def test_successor_fails_before_it_has_replicated_what_it_held(cluster):
     plain = await flowing(cluster)

@@ -35,6 +35,7 @@ async def checked_producers(cluster):
     assert producers.counts["stubs: acked with numbers"] and producers.counts["stubs: acked without numbers"]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("fault", ["kill", "cut-outgoing"])
 @scenario
 async def test_leader_fails(cluster, fault):

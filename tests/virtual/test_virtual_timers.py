@@ -1,8 +1,11 @@
 """Messages expire and partitions pause on time. Real servers can only show that neither happens too early."""
 
+import pytest
 import trio
 from virtual_cluster import calls
 from virtual_cluster.scenarios import scenario
+
+pytestmark = pytest.mark.quick
 
 MILLISECOND = 1_000_000
 

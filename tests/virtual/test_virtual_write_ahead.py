@@ -18,6 +18,8 @@ from liftbridge.log.write_ahead import IDLE_SECONDS
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.tables.directory import DataDirectorySource
 
+pytestmark = pytest.mark.quick
+
 STREAMS = ("a", "b", "c")
 ROUNDS = 4
 

@@ -133,6 +133,7 @@ async def test_each_zone_is_lost_after_random_changes(cluster, max_voters):
         await site.settle()
 
 
+@pytest.mark.quick
 @scenario
 async def test_stream_created_during_an_outage_is_named_and_repaired(cluster):
     """One of its partitions is paused, which an ordinary rebalance does not move."""

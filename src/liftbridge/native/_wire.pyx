@@ -6,7 +6,7 @@ acks. It creates no Python object per message, and releases the GIL during long 
 
 The files in wire/ are compiled as one module, so that the C compiler can inline calls between them. Each .pxi file
 lists its dependencies in a `Uses:` comment, and may use only what their .pxd files declare.
-tests/native/test_wire_parts.py checks this.
+tests/layout/test_wire_parts.py checks this.
 
 Invariants:
 

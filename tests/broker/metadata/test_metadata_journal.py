@@ -11,6 +11,7 @@ import uuid
 from pathlib import Path
 
 import pytest
+import search_path
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from journals import CLUSTER, NODE, append, filled, numbered, read, snapshot, state_of
@@ -485,7 +486,7 @@ append(journal, 4, b"operation 4")
 
 
 def test_full_disk_refuses_only_operations(tmp_path):
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2] / "support")}
+    environment = search_path.inherited()
     subprocess.run([sys.executable, "-c", FULL_DISK, str(tmp_path / "metadata")], check=True, env=environment)
     assert state_of(tmp_path / "metadata") == (4, numbered(4))
 

@@ -5,6 +5,8 @@ from cli_support import cli
 
 from liftbridge.protocol import token_file as tokens
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(name="path")
 def _path(tmp_path):

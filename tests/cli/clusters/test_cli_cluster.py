@@ -14,6 +14,8 @@ from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.move_file import read_moves
 from liftbridge.proto import api_pb2
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):

@@ -19,6 +19,8 @@ from liftbridge.cli import main
 from liftbridge.cli.commands import COMMANDS
 from liftbridge.client._connections.routing import NoLeaderError
 
+pytestmark = pytest.mark.quick
+
 START = "`liftbridge dev` starts one"
 
 

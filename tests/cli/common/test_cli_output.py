@@ -2,10 +2,13 @@
 
 import os
 
+import pytest
 import trio
 import trio.testing
 
 from liftbridge.cli.common.output import CommandOutput
+
+pytestmark = pytest.mark.quick
 
 
 async def test_small_and_large_writes_reach_a_file_in_order(tmp_path):

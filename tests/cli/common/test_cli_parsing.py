@@ -4,6 +4,8 @@ import pytest
 
 from liftbridge.cli.common.parsing import CommandParser, suggestion
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def parser():

@@ -6,6 +6,8 @@ from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 
 from liftbridge.client import sync
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def client(shared):

@@ -17,6 +17,8 @@ from liftbridge._log import crc32c
 from liftbridge.log import Log, LogOptions
 from liftbridge.proto import api_pb2
 
+pytestmark = pytest.mark.quick
+
 OTHER = uuid.UUID("11111111-9d0e-4c8b-8f0c-1f2e3d4c5b6a")
 START = 1_714_557_600_000_000_000
 AT = "2024-05-01T10:00:0"

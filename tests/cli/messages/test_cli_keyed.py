@@ -7,6 +7,8 @@ from harness import Server
 
 from liftbridge.client import partition_of_key, sync
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def name(shared):

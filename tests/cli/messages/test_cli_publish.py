@@ -14,6 +14,8 @@ from rounds import soak
 
 from liftbridge.admin.publishing.input_formats import MessageDefaults, separator_variants
 
+pytestmark = pytest.mark.quick
+
 MANY = soak(4000, 100_000)
 # --timeout would also limit the connection and the other requests, which have to succeed.
 SHORT_ACK_TIMEOUT = client_options(ack_timeout=0.1)

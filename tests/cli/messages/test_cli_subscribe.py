@@ -9,6 +9,8 @@ from calls import create, fresh, publish, publish_many
 from cli_support import CONFIG, cli, client_options, line_of, on_terminal, started
 from harness import Server
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def numbers(shared, stubs):

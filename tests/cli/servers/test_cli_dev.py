@@ -14,6 +14,8 @@ from calls import TIMEOUT
 from cli_support import cli
 from dev_command import Dev
 
+pytestmark = pytest.mark.quick
+
 SERVED = re.compile(r"^ +(server\d) +(127\.0\.0\.1:\d+) +process (\d+)$", re.MULTILINE)
 
 

@@ -10,6 +10,8 @@ from cli_support import RUNNER, environment
 from harness import run_command
 from rounds import soak
 
+pytestmark = pytest.mark.quick
+
 
 def sim(*arguments):
     return RUNNER.run(["sim", *arguments], environment())

@@ -11,6 +11,8 @@ from liftbridge.admin.values import duration, size
 from liftbridge.proto import api_pb2
 from liftbridge.util.formatting import duration_text
 
+pytestmark = pytest.mark.quick
+
 
 def offsets(stubs, name, partition=0):
     return [message.offset for message in read_all(stubs, name, partition)]

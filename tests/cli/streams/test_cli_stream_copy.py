@@ -8,6 +8,8 @@ from harness import Server
 from liftbridge.client import Event, Outgoing, sync
 from liftbridge.proto import api_pb2
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def client(shared):

@@ -26,6 +26,8 @@ from servers import NO_FAILOVER, SLOW_FAILOVER, Servers, described, values
 from liftbridge.proto import api_pb2
 from liftbridge.util.private_files import open_private
 
+pytestmark = pytest.mark.quick
+
 
 def test_restored_stream_has_all_messages_cursors_and_settings(shared, stubs, tmp_path):
     name = create(stubs, partitions=3, compactEnabled=nullable(False), retentionMaxMessages=nullable(10**6))

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from calls import create, publish, until
 from cli_support import cli
 from harness import Server
 from mirroring import column, problem, write_sources
+
+pytestmark = pytest.mark.quick
 
 
 def test_create_list_and_promote(shared, stubs, tmp_path):

@@ -37,6 +37,7 @@ def restored(server, url, *arguments, partitions=1):
     return contents(server.api(), copy, partitions)
 
 
+@pytest.mark.quick
 def test_second_backup_sends_only_what_is_new(shared, stubs, s3, url):
     name = create(stubs, partitions=3)
     publish(stubs, name, b"first", key=b"k", headers={"a": b"\xff"})

@@ -28,6 +28,8 @@ from rounds import soak
 import liftbridge.client as lc
 from liftbridge.proto import api_pb2
 
+pytestmark = pytest.mark.quick
+
 GROUP, STREAM, PARTITIONS = "workers", "orders", 4
 MESSAGES = soak(6_000, 30_000)
 BACKLOG = MESSAGES // 15  # published and not handled: what members always have to do

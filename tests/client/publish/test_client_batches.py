@@ -27,6 +27,8 @@ from liftbridge.client._publish.timeouts import AckTimeouts
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):

@@ -6,6 +6,8 @@ from hypothesis import strategies as st
 
 from liftbridge.client import RoundRobin, by_key, partition_of_key
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("key", "partitions", "expected"),

@@ -13,6 +13,8 @@ from harness import Server
 
 import liftbridge.client as lc
 
+pytestmark = pytest.mark.quick
+
 LIMIT = 20_000
 
 

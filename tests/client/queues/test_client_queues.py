@@ -15,6 +15,8 @@ from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 import liftbridge.client as lc
 from liftbridge.client import sync
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):

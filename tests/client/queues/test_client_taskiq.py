@@ -17,6 +17,8 @@ from taskiq.receiver import Receiver  # noqa: E402
 
 from liftbridge.client.taskiq import LiftbridgeBroker  # noqa: E402
 
+pytestmark = pytest.mark.quick
+
 TASK_TIMEOUT = 900
 
 

@@ -6,6 +6,8 @@ from liftbridge.client._queues.credit import CreditAllocator
 from liftbridge.client._queues.holdings import JobResult, PartitionJobTracker
 from liftbridge.proto import queue_pb2 as pb
 
+pytestmark = pytest.mark.quick
+
 
 def opened(partition=0):
     holdings = PartitionJobTracker("s", partition)

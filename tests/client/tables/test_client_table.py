@@ -67,6 +67,7 @@ def test_rows_are_the_messages_of_all_partitions(client, shop):
     assert (table.misfits, table.missing, table.error) == ({}, 0, None)
 
 
+@pytest.mark.quick
 def test_all_readers_get_the_same_rows(client, shop, polars, duckdb):
     table = client.table(shop, key="text", value="json")
     expected = [(number, ("eu", "us", None)[number % 3], number / 4) for number in range(3000)]

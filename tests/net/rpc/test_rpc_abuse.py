@@ -26,6 +26,8 @@ from liftbridge.net.rpc.headers import MalformedHeadersError, RequestHeaderDecod
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2FrameParser
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 SMALL = RpcLimits(
     max_concurrent_streams=5,

@@ -16,6 +16,8 @@ from liftbridge.net.rpc import RpcLimits
 from liftbridge.net.rpc.limits import RateLimiter
 from liftbridge.proto import api_pb2
 
+pytestmark = pytest.mark.slow
+
 KIB, MIB = 1 << 10, 1 << 20
 ENHANCE_YOUR_CALM = 11
 IDLE = api_pb2.SubscribeRequest(stream="idle").SerializeToString()

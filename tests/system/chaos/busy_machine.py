@@ -1,6 +1,6 @@
 """A cluster on a machine whose processors and disk are overloaded must keep all its leaders.
 
-    python tests/system/chaos/busy_machine.py [--minutes 20] [--gigabytes 4] [--directory DIR]
+    tests/python -m chaos.busy_machine [--minutes 20] [--gigabytes 4] [--directory DIR]
 
 Three servers with default settings take messages from steady publishers. Beside them, two processes compute
 without pause, and a third rewrites a large file on the same disk. The run fails if the Raft term or the
@@ -22,8 +22,6 @@ import urllib.request
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
 
 from harness import Server
 from ports import free_port

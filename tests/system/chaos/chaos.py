@@ -1,6 +1,6 @@
 """Real servers under faults, with producers and readers all the time, and then the checks of `history.py`.
 
-    python tests/system/chaos/chaos.py [--seed N] [--minutes 5] [--servers 3] [--profile everything] [--tls]
+    tests/python -m chaos.chaos [--seed N] [--minutes 5] [--servers 3] [--profile everything] [--tls]
 
 A run consists of rounds, each with its own stream. Clients use the stream while faults are injected. Within
 `HEAL_SECONDS` after the last fault, every replica must be in sync and a message must be acked.
@@ -42,10 +42,6 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
-sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
-
 import harness
 from harness import Server, run_command
 from servers import described, metadata, until

@@ -1,6 +1,6 @@
 """Damage to the files of one server at a time, with publishers and readers all the time.
 
-    python tests/system/chaos/disk_faults.py [--faults 1000] [--seed N] [--system liftbridge|jetstream]
+    tests/python -m chaos.disk_faults [--faults 1000] [--seed N] [--system liftbridge|jetstream]
 
 A round damages files of one of three servers, while it runs or while it is stopped, and then nobody helps:
 the server has to be whole again by itself (`problem` of each system says when it is). Indexes, notes and
@@ -29,9 +29,6 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
-sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
 
 from waiting import until
 

@@ -1,6 +1,6 @@
 """Two clusters of three servers with mirrors, under faults in both and on the connection between them.
 
-    python tests/system/chaos/mirrors.py [--seed N] [--minutes 30]
+    tests/python -m chaos.mirrors [--seed N] [--minutes 30]
 
 Publishers write to two streams of the source all the time. `orders` keeps everything, and gets more
 partitions. `trimmed` is purged on both sides. The mirrors of both last for the whole run. More mirrors of
@@ -36,10 +36,6 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
-sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
-
 import harness
 from calls import drain
 from mirroring import column, stored_form, write_sources

@@ -1,6 +1,6 @@
 """Failures of NATS servers and rolling restarts must lose no message that a healthy NATS server has taken.
 
-    python tests/system/chaos/nats_failures.py [--faults 20] [--restarts 10] [--seed N] [--tls]
+    tests/python -m chaos.nats_failures [--faults 20] [--restarts 10] [--seed N] [--tls]
 
 Three servers with default timeouts have the same list of three clustered NATS servers. `shop.py` has the
 streams, the publishers and the check. A fault kills or freezes a NATS server: `alone`, together with the
@@ -33,10 +33,6 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
-sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
-
 from harness import Server, freeze
 from ports import free_port
 from servers import metadata

@@ -1,4 +1,4 @@
-"""A short run of `make chaos-nats`, its schedule and its check."""
+"""A short run of `make chaos KIND=nats`, its schedule and its check."""
 
 from __future__ import annotations
 

@@ -3,22 +3,19 @@
 Arguments: the directory with the generated modules, and host:port of the server.
 """
 
-import importlib
 import itertools
 import sys
 
+import api_pb2
+import api_pb2_grpc
 import grpc
 
 SECONDS = 30
 
-sys.path.insert(0, sys.argv[1])
-api_pb2 = importlib.import_module("api_pb2")
-api_pb2_grpc = importlib.import_module("api_pb2_grpc")
-
 
 def main() -> None:
     """One of every call of this version, and one that it does not have yet."""
-    with grpc.insecure_channel(sys.argv[2]) as channel:
+    with grpc.insecure_channel(sys.argv[1]) as channel:
         api = api_pb2_grpc.APIStub(channel)
         api.CreateStream(
             api_pb2.CreateStreamRequest(

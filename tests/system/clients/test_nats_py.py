@@ -8,6 +8,8 @@ from calls import TIMEOUT, ack_of, create, envelope, fresh, partition_metadata, 
 
 from liftbridge.proto.api_pb2 import ALL, LEADER, NONE, Ack, Message
 
+pytestmark = pytest.mark.quick
+
 
 def test_plain_messages_are_stored_in_order(server, api):
     root = fresh("plain")

@@ -11,7 +11,7 @@ from servers import Servers, until, values
 
 from liftbridge.client import AckPolicy, Options, sync
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.quick, pytest.mark.soak]
 
 BATCH = 20
 OPTIONS = Options(timeout=TIMEOUT, ack_timeout=1)

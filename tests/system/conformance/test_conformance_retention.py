@@ -19,6 +19,8 @@ from conformance_calls import (
     until,
 )
 
+pytestmark = pytest.mark.quick
+
 FOR_EVER = 24 * 3600 * 1000
 OWN_FILE = {"segmentMaxBytes": integer(1)}  # every message has a segment of its own
 SOON = {"cleanerInterval": integer(10)}

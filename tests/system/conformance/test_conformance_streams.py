@@ -47,6 +47,8 @@ from harness import Server
 from lonely_leader import create_uncommitted
 from operating import Operator
 
+pytestmark = pytest.mark.quick
+
 MARKER = b"nobody may read this"
 KEY = "LIFTBRIDGE_ENCRYPTION_KEY"
 

@@ -30,6 +30,8 @@ from conformance_calls import (
 )
 from lonely_leader import create_uncommitted
 
+pytestmark = pytest.mark.quick
+
 NEW_ONLY, OFFSET, EARLIEST, LATEST, TIMESTAMP = range(5)
 STOP_ON_CANCEL, STOP_OFFSET, STOP_LATEST, STOP_TIMESTAMP = range(4)
 

@@ -1,7 +1,7 @@
 """Runs the model test with new seeds for some minutes, or replays and reduces the steps of a failure.
 
-    python tests/system/model/long_run.py [--minutes 60] [--seed N]
-    python tests/system/model/long_run.py --replay build/model/SEED/steps.jsonl [--reduce]
+    tests/python -m model.long_run [--minutes 60] [--seed N]
+    tests/python -m model.long_run --replay build/model/SEED/steps.jsonl [--reduce]
 
 A failure does not end the run. It leaves a folder with its steps, its error, and the data and logs of both
 servers, and the next seed gets new servers. Ctrl-C and SIGTERM end the run with its summary.
@@ -23,9 +23,6 @@ import time
 import traceback
 from collections import Counter
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
-sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
 
 from model.sites import two_sites
 from model.state_machine import StepsFailed, run_seed

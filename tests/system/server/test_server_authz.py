@@ -122,6 +122,7 @@ def code(api, method: str, request=None) -> tuple[grpc.StatusCode, str]:
     return grpc.StatusCode.OK, ""
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("method", SERVED)
 def test_action_is_denied_until_granted(files, server, admin, method):
     joe = files.api(server, "joe")

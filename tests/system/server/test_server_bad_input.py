@@ -13,6 +13,7 @@ from pathlib import Path
 
 import grpc
 import pytest
+import search_path
 from calls import ENVELOPE, create, fresh, partition_metadata, publish, read_all, until
 from harness import METHODS, Server
 from operating import Operator
@@ -515,7 +516,6 @@ def test_connection_closed_within_a_frame_is_harmless(server, api):
 
 VANISHING = """
 import sys, itertools, grpc
-sys.path.insert(0, sys.argv[3])
 from harness import Api
 from liftbridge.proto import api_pb2
 api = Api(grpc.insecure_channel(sys.argv[1]))
@@ -555,7 +555,8 @@ def test_vanished_client_is_harmless(server, api):
     stream = create(api)
     before, known = descriptors(server), sockets(server)
     client = subprocess.Popen(
-        [sys.executable, "-c", VANISHING, server.address, stream, str(Path(__file__).parents[2] / "support")],
+        [sys.executable, "-c", VANISHING, server.address, stream],
+        env=search_path.inherited(),
         stdout=subprocess.PIPE,
     )
     try:

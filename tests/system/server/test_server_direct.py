@@ -103,6 +103,7 @@ def test_stream_with_a_wildcard_has_a_direct_path(api, nats, suffix):
     assert values_of(read_all(api, stream)) == numbered(count)
 
 
+@pytest.mark.quick
 @pytest.mark.soak
 def test_call_with_many_partitions_keeps_the_order_of_each(api, nats):
     stream = create(api, partitions=3)

@@ -61,6 +61,7 @@ def make(directory: Path, config: dict | None = None, key: str = KEY) -> Server:
     return Server(directory, config, environment={VARIABLE: key} if key else {VARIABLE: ""})
 
 
+@pytest.mark.quick
 @pytest.mark.soak
 @pytest.mark.parametrize(
     ("encrypted", "compression"),

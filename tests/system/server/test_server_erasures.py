@@ -45,6 +45,7 @@ def offsets(api, name):
     return [message.offset for message in read_all(api, name)]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "settings",
     [

@@ -8,6 +8,8 @@ from waiting import until
 
 from liftbridge.proto.api_pb2 import PublishRequest
 
+pytestmark = pytest.mark.quick
+
 TIMEOUT = 20
 
 

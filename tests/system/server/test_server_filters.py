@@ -16,6 +16,8 @@ from liftbridge.broker.partitions.reading.scans import REPORT_OFFSETS, FilteredS
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
 
+pytestmark = pytest.mark.quick
+
 ALL = {"startPosition": api_pb2.EARLIEST, "stopPosition": api_pb2.STOP_LATEST}
 MANY = 3 * REPORT_OFFSETS
 # So many that the server reads in a worker thread.

@@ -9,6 +9,8 @@ from harness import Server
 
 from liftbridge.proto import api_pb2
 
+pytestmark = pytest.mark.quick
+
 INVALID = grpc.StatusCode.INVALID_ARGUMENT
 NOT_FOUND = grpc.StatusCode.NOT_FOUND
 REFUSED = grpc.StatusCode.FAILED_PRECONDITION

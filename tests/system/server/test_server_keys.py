@@ -17,6 +17,8 @@ from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import MAX_EVENTS, MAX_KEY_BYTES, partition_of_key
 
+pytestmark = pytest.mark.quick
+
 INVALID = grpc.StatusCode.INVALID_ARGUMENT
 ON = nullable(True)
 TABLE = {"compactEnabled": ON, "compactTombstones": ON}

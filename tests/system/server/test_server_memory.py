@@ -170,6 +170,7 @@ def test_burst_of_jobs_for_stalled_workers_stays_within_the_limit(queue_server):
     until(lambda: not queue_server.metric("grpc_response_bytes"))
 
 
+@pytest.mark.quick
 def test_long_correlation_ids_are_refused(servers):
     api = servers.any_api()
     stream = create(api)

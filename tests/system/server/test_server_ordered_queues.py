@@ -16,6 +16,8 @@ from queue_support import GROUP, counted
 import liftbridge.client as lc
 from liftbridge.client import sync
 
+pytestmark = pytest.mark.quick
+
 CURSORS = {"cursors.stream.partitions": 2}
 MINUTE = timedelta(minutes=1)
 

@@ -34,6 +34,8 @@ from liftbridge.client._publish.partitioners import partition_of_key
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import Ack, Message, PublishAsyncError, PublishRequest, PublishToSubjectRequest
 
+pytestmark = pytest.mark.quick
+
 LEADER, ALL, NONE = api_pb2.LEADER, api_pb2.ALL, api_pb2.NONE
 # How long to wait for an answer that must not come.
 SHORT = 0.4

@@ -26,6 +26,8 @@ from queue_calls import Worker, call, fail, figures, filled, operate, problems, 
 from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.proto import queue_pb2 as pb
 
+pytestmark = pytest.mark.quick
+
 Code = grpc.StatusCode
 CONFIG = {"cursors.stream.partitions": 2, "queues.max.open.jobs": 200}
 HOUR = {"Liftbridge-Delay": b"1h"}

@@ -29,6 +29,8 @@ from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import PublishRequest
 
+pytestmark = pytest.mark.quick
+
 MESSAGES = 50
 STREAM_BYTES = 60_000
 READ_BYTES = 20_000

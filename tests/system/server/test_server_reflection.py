@@ -13,6 +13,8 @@ from secured import Files
 from liftbridge.proto import health_pb2
 from liftbridge.proto.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
+pytestmark = pytest.mark.quick
+
 SERVICES = {
     "proto.API",
     "liftbridge.cluster.Cluster",

@@ -13,6 +13,8 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.heartbeats import HEARTBEAT_HEADER
 from liftbridge.protocol.record_batches import MAX_RECORD_BATCH_BYTES
 
+pytestmark = pytest.mark.quick
+
 ALL = {"startPosition": api_pb2.EARLIEST, "stopPosition": api_pb2.STOP_LATEST}
 BACKWARD = {"startPosition": api_pb2.LATEST, "reverse": True}
 

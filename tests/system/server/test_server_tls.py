@@ -15,6 +15,8 @@ from secured import Files
 
 from liftbridge.proto import api_pb2
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(name="files")
 def _files(tmp_path):

@@ -17,6 +17,8 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol import token_file as tokens
 from liftbridge.protocol.token_file import NEVER
 
+pytestmark = pytest.mark.quick
+
 DENIED, STRANGER = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED
 RULES = [
     f"p, {client}, {resource}, {action}"

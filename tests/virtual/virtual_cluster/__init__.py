@@ -56,9 +56,3 @@ Running:
 Invariant: importing a module of this package patches nothing, so pytest can collect the scenarios in a
 process that also runs other tests.
 """
-
-import sys
-from pathlib import Path
-
-# The programs in tests/virtual share code with other tests. pytest has these folders in its `pythonpath`.
-sys.path += [str(Path(__file__).parents[2] / folder) for folder in ("support", "system", "log")]

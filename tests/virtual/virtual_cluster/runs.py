@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import os
 import shlex
-import sys
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from pathlib import Path
 
+import search_path
+
+PYTHON = Path(__file__).parents[2] / "python"
 PROGRAM = Path(__file__).parents[1] / "run.py"
 CPU_LIMIT = 100  # seconds
 
@@ -24,7 +26,8 @@ def run_environment() -> dict[str, str]:
 
     libraries = [os.environ.get("LD_PRELOAD"), build(), build(Path(__file__).with_name("wall_clock.c"))]
     # The order of sets of strings depends on the hash seed.
-    return os.environ | {"PYTHONHASHSEED": "0", "LD_PRELOAD": ":".join(map(str, filter(None, libraries)))}
+    variables = {"PYTHONHASHSEED": "0", "LD_PRELOAD": ":".join(map(str, filter(None, libraries)))}
+    return search_path.inherited() | variables
 
 
 @dataclass(frozen=True)
@@ -44,7 +47,7 @@ class Run:
 
     @staticmethod
     def command_of(run: str) -> str:
-        return f"{shlex.join(map(os.path.relpath, (sys.executable, PROGRAM)))} {run}"
+        return f"{shlex.join(map(os.path.relpath, (PYTHON, PROGRAM)))} {run}"
 
 
 @dataclass(frozen=True)

@@ -7,18 +7,11 @@ import client_builds
 import pytest
 import released
 import suites
-from suites import PATHS, TESTS, may_contain, suite_of
+from suites import TESTS, may_contain, suite_of
 
 
-def test_listed_paths_exist_and_differ_from_their_folders():
-    for suite, paths in PATHS.items():
-        for path in paths:
-            file, _, function = path.partition("::")
-            assert (TESTS / file).exists()
-            assert not function or f"def {function}(" in (TESTS / file).read_text(encoding="utf-8"), path
-            assert may_contain(TESTS / file, suite)
-            listed = TESTS / file / function
-            assert suite_of(listed) == suite != suite_of(listed.parent), path
+def test_extended_folders_exist():
+    assert all((TESTS / folder).is_dir() for folder in suites.EXTENDED_FOLDERS)
 
 
 @pytest.mark.parametrize(
@@ -29,12 +22,17 @@ def test_listed_paths_exist_and_differ_from_their_folders():
         ("core/test_new.py", ["slow"], "extended"),
         ("core/test_new.py", ["long"], "extended"),
         ("system/server/test_new.py", [], "extended"),
-        ("support/test_suites.py", ["slow"], "layout"),
+        ("system/server/test_new.py", ["quick"], "quick"),
+        ("system/server/test_new.py", ["quick", "long"], "extended"),
+        ("layout/test_new.py", ["slow"], "layout"),
     ],
 )
-def test_new_test_has_a_suite_that_imports_its_file(file, marks, suite):
-    assert suite_of(TESTS / file, marks) == suite
-    assert may_contain(TESTS / file, suite)
+def test_new_test_has_a_suite_that_imports_its_file(file, marks, suite, tmp_path, monkeypatch):
+    monkeypatch.setattr(suites, "TESTS", tmp_path)
+    (path := tmp_path / file).parent.mkdir(parents=True)
+    path.write_text("".join(f"@pytest.mark.{mark}\n" for mark in marks))
+    assert suite_of(path, marks) == suite
+    assert may_contain(path, suite)
 
 
 @pytest.mark.parametrize(
