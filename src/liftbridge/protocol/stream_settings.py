@@ -10,7 +10,7 @@ booleans, then choices.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
@@ -239,6 +239,13 @@ FIELDS: dict[str, StreamSettingSpec] = {
     each.name: each.metadata["setting"](each.name) for each in fields(StreamSettings)
 }
 """The settings by their names in the metadata."""
+
+
+def level_of_settings(names: Iterable[str]) -> FeatureLevel:
+    """Return the feature level that knows these settings. A lower one would drop them from its snapshots."""
+    return max((FIELDS[name].level for name in names if name in FIELDS), default=FeatureLevel.BASE)
+
+
 SETTINGS = {setting.name: setting for setting in FIELDS.values()}
 """The settings by their names in the client."""
 FORM = (

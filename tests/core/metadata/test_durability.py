@@ -7,7 +7,6 @@ from controller_cases import STREAM, Controlled
 from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata import durability
-from liftbridge.core.metadata.features import level_of
 from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.moves import PlannedReplicaMove, placed_by_hand, resized
 from liftbridge.core.metadata.placement import ReplicaPlacement
@@ -76,7 +75,7 @@ def test_client_gets_no_stream_that_cannot_have_its_copies(members):
 def test_no_operation_gives_a_replicated_stream_a_minimum_isr_of_one():
     cluster = Controlled()
     creation = create("new", 2, settings=StreamSettings(durability="replicated", min_isr=1))
-    assert level_of(creation) == FeatureLevel.DURABILITY
+    assert creation.level == FeatureLevel.DURABILITY
     assert cluster.apply(creation).guarantees.min_isr == 2
     assert edit(cluster, durability="replicated").guarantees.min_isr == 2
     assert edit(cluster, min_isr=1).guarantees.min_isr == 2  # checked before the stream became replicated

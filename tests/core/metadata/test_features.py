@@ -14,7 +14,6 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBrokerOperation,
     UnregisterBrokerOperation,
 )
-from liftbridge.core.metadata.features import level_of
 from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
 from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, MirrorRecord, MirrorSyncState, StreamSettings
 from liftbridge.core.metadata.operations import (
@@ -195,7 +194,7 @@ def test_keyed_setting_needs_its_level_in_every_operation_that_carries_it():
         EditStreamOperation("s", stream_id, StreamSettings(), ("keyed",), remove_subjects=("t",)),
         SyncMirrorSettingsOperation("s", stream_id, keyed, DEFAULT_GUARANTEES, followed),
     ]
-    assert [level_of(each) for each in operations] == [6] * len(operations)
+    assert [each.level for each in operations] == [6] * len(operations)
 
 
 def test_upgrade_after_a_rollback_is_a_new_one():

@@ -21,7 +21,7 @@ from liftbridge.core.metadata.erasures import (
     has_room_for_keys,
     revision,
 )
-from liftbridge.core.metadata.features import ERASED_IDS_LEVEL, level_of
+from liftbridge.core.metadata.features import ERASED_IDS_LEVEL
 from liftbridge.core.metadata.model import ErasedOffsetList
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation, GiveUpOffsetsOperation
 from liftbridge.protocol.feature_levels import FeatureLevel
@@ -69,7 +69,7 @@ def test_ids_are_kept_as_long_as_their_erasures():
     operation = EraseMessagesOperation(
         "orders", STREAM, 1, (3, 4), epoch, ids=(known, ERASED_ID.pack(9, 1, 2, 3), b"?")
     )
-    assert level_of(operation) == ERASED_IDS_LEVEL
+    assert operation.level == ERASED_IDS_LEVEL
     apply(state, operation)
     assert erase(state, [5]).ids == (known,)
     assert copy_of(state).streams == state.streams
@@ -98,7 +98,7 @@ def erase_with_history(state, offsets=(), confirmed=0, **fields):
     operation = EraseMessagesOperation(
         "orders", STREAM, 1, tuple(offsets), epoch, confirmed, ("a", "b"), keeps_earlier=True, **fields
     )
-    assert level_of(operation) == FeatureLevel.ERASURE_HISTORY
+    assert operation.level == FeatureLevel.ERASURE_HISTORY
     apply(state, operation)
     assert copy_of(state).streams == state.streams
     return state.partition("orders", 1).erasures

@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata import operations
-from liftbridge.core.metadata.features import level_of
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.recorded_subjects import RecordedSubjectSet
 from liftbridge.core.metadata.state import ClusterState
@@ -49,7 +48,7 @@ def test_subjects_survive_the_journal_and_snapshots_and_edits_can_be_repeated():
         "orders", creation.stream_id, StreamSettings(), add_subjects=("d",), remove_subjects=("b",)
     )
     for index, operation in enumerate((creation, edit, edit), 1):
-        assert level_of(operation) == 4
+        assert operation.level == 4
         state.apply(index, operations.decode(operation.encode()))
     stream = copy_of(state).stream("orders")
     assert stream.subjects == ("a", "c.*", "d")

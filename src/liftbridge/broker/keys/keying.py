@@ -23,7 +23,7 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.features import KEY_FENCE_LEVEL, level_of
+from liftbridge.core.metadata.features import KEY_FENCE_LEVEL
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.state import ClusterState
@@ -60,7 +60,7 @@ class StreamKeying:
         controller.state.check(operation := edit(controller.state))
         stream = controller.state.stream(operation.name)
         checked = dict[int, int]()
-        await controller.require_level(level_of(operation), "keyed streams")
+        await controller.require_level(operation.level, "keyed streams")
         if stream.settings.is_keyed:
             await self._check(stream, checked)  # an interrupted edit without a fence may have missed a key
             return await controller.change(edit)

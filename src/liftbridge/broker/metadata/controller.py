@@ -56,7 +56,7 @@ from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import PeerRequest, Question
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
-from liftbridge.core.metadata.features import check_level, check_usable, level_of, supported_level
+from liftbridge.core.metadata.features import check_level, check_usable, supported_level
 from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.operations import FinishUpgradeOperation, Operation, OperationError
 from liftbridge.core.metadata.state import ClusterState, Outcome
@@ -243,7 +243,7 @@ class MetadataController:
                     if leads and not needs_upgrade:
                         return (await self._commit(operation)).unwrap()
                 if needs_upgrade:
-                    await self.require_level(level_of(operation), "this change")
+                    await self.require_level(operation.level, "this change")
                     continue  # the upgrade is finished, and this server did not know it yet
                 # The controller commits the operation. Wait until it is applied here too.
                 with trio.CancelScope(deadline=deadline):
@@ -288,7 +288,7 @@ class MetadataController:
         effect."""
         if isinstance(operation, FinishUpgradeOperation) or self.state.permits(operation):
             return False
-        return level_of(operation) <= supported_level(self.state.brokers.values())
+        return operation.level <= supported_level(self.state.brokers.values())
 
     async def require_level(self, level: int, feature: str) -> None:
         """Raise MetadataError unless the level that a client needs for `feature` is usable."""

@@ -24,7 +24,7 @@ from liftbridge.broker.metadata.forwarding import OUTCOME_UNKNOWN_TEXT
 from liftbridge.broker.metadata.journal_format import snapshot_path
 from liftbridge.broker.metadata.journal_opening import ControllerStartError
 from liftbridge.core.metadata import operations
-from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, level_of
+from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL
 from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.state import ClusterState, Outcome, SnapshotError
 from liftbridge.core.raft import RaftStateSnapshot
@@ -105,7 +105,7 @@ class MetadataStateMachine:
                 level = ClusterSnapshot.FromString(change.state).feature_level
             else:
                 self.state.check(operation := operations.decode(change))
-                level = level_of(operation)
+                level = operation.level
         except (DecodeError, OperationError, MetadataError):
             return  # `apply` or `restore` refuses it
         if self.state.feature_level < level <= FeatureLevel.CURRENT:
@@ -170,9 +170,9 @@ class MetadataStateMachine:
 
 def _decode_supported(data: bytes) -> Operation:
     operation = operations.decode(data)
-    if level_of(operation) > FeatureLevel.CURRENT:
+    if operation.level > FeatureLevel.CURRENT:
         raise OperationError(
-            f"it needs feature level {level_of(operation)}, and this version of liftbridge has "
+            f"it needs feature level {operation.level}, and this version of liftbridge has "
             f"{FeatureLevel.CURRENT}; start the version that wrote it, or a newer one"
         )
     return operation

@@ -17,6 +17,7 @@ from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from liftbridge.core.metadata.operation_format import OperationError, decode_stream_id, decode_uuid, envelope
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 # (stream UUID, partition id, id of the broker that should lead it)
 SuggestedLeaders: TypeAlias = tuple[tuple[uuid.UUID, int, str], ...]
@@ -89,6 +90,10 @@ class RegisterBrokerOperation:
     unfit: bool = False
     impairment: Impairment = Impairment.NONE
 
+    @property
+    def level(self) -> FeatureLevel:
+        return FeatureLevel.RETURNING_BROKERS if self.returns else FeatureLevel.BASE
+
     def encode(self) -> bytes:
         body = internal_pb2.RegisterBroker(
             broker=self.broker,
@@ -119,6 +124,8 @@ class FenceBrokerOperation:
     broker_epoch: int
     suggested: SuggestedLeaders = ()
 
+    level = FeatureLevel.BASE
+
     def encode(self) -> bytes:
         body = internal_pb2.FenceBroker(
             broker=self.broker, broker_epoch=self.broker_epoch, wishes=_encode_suggested(self.suggested)
@@ -136,6 +143,8 @@ class UnfenceBrokerOperation:
     broker: str
     broker_epoch: int
 
+    level = FeatureLevel.BASE
+
     def encode(self) -> bytes:
         body = internal_pb2.UnfenceBroker(broker=self.broker, broker_epoch=self.broker_epoch)
         return envelope(internal_pb2.UNFENCE_BROKER, body)
@@ -150,6 +159,8 @@ class AdmitBrokerOperation:
 
     broker: str
     broker_epoch: int
+
+    level = FeatureLevel.LOG_COMPARISON
 
     def encode(self) -> bytes:
         body = internal_pb2.AdmitBroker(broker=self.broker, broker_epoch=self.broker_epoch)
@@ -167,6 +178,8 @@ class DrainBrokerOperation:
     broker_epoch: int
     suggested: SuggestedLeaders = ()
 
+    level = FeatureLevel.BASE
+
     def encode(self) -> bytes:
         body = internal_pb2.DrainBroker(
             broker=self.broker, broker_epoch=self.broker_epoch, wishes=_encode_suggested(self.suggested)
@@ -183,6 +196,8 @@ class UnregisterBrokerOperation:
 
     broker: str
     broker_epoch: int
+
+    level = FeatureLevel.BASE
 
     def encode(self) -> bytes:
         body = internal_pb2.UnregisterBroker(broker=self.broker, broker_epoch=self.broker_epoch)
@@ -210,6 +225,10 @@ class WithdrawReplicasOperation:
     lost: bool = False
     leader_epochs: tuple[int, ...] = ()
     suggested: SuggestedLeaders = ()
+
+    @property
+    def level(self) -> FeatureLevel:
+        return FeatureLevel.MAINTENANCE if self.leader_epochs else FeatureLevel.BASE
 
     def encode(self) -> bytes:
         body = internal_pb2.WithdrawReplicas(
@@ -241,6 +260,8 @@ class SetMaintenanceFlagOperation:
     broker: str
     mark: BrokerMaintenanceFlag
     end: bool = False
+
+    level = FeatureLevel.MAINTENANCE
 
     def encode(self) -> bytes:
         body = internal_pb2.MarkBroker(broker=self.broker, mark=self.mark.value, end=self.end)

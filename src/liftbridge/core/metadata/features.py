@@ -19,50 +19,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from liftbridge.core.metadata.broker_operations import (
-    AdmitBrokerOperation,
     BrokerMaintenanceFlag,
     RegisterBrokerOperation,
     SetMaintenanceFlagOperation,
-    WithdrawReplicasOperation,
 )
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
-from liftbridge.core.metadata.mirror_operations import (
-    MirrorOperation,
-    PromoteMirrorOperation,
-    RecordMirrorCheckOperation,
-    SyncMirrorSettingsOperation,
-)
 from liftbridge.core.metadata.operations import (
-    AddPartitionsOperation,
-    ChangeMembersOperation,
-    CreateStreamOperation,
-    DeleteStreamOperation,
-    FinishUpgradeOperation,
-    JoinGroupOperation,
     Operation,
-    ReleasePartitionsOperation,
-)
-from liftbridge.core.metadata.replica_operations import (
-    ChangeLeadersOperation,
-    ElectionMode,
-    ReassignPartitionsOperation,
-    RebalanceOperation,
-    RecordGapsOperation,
-)
-from liftbridge.core.metadata.stream_operations import (
-    AgreeOnDeletionsOperation,
-    ClearSkipsOperation,
-    EditStreamOperation,
-    EraseMessagesOperation,
-    FenceKeysOperation,
-    GiveUpOffsetsOperation,
-    PurgeStreamOperation,
-    SkipMessageOperation,
 )
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
-from liftbridge.protocol.stream_settings import FIELDS
 
 # Releases below this level have no `FinishUpgradeOperation`. They use a feature as soon as all brokers
 # support it.
@@ -124,90 +91,6 @@ _FEATURES = {
     10: "the durability replicated",
 }
 
-# The feature level that each operation type needs. Every version supports the types that are not listed.
-_LEVELS: dict[type[object], int] = {
-    SetMaintenanceFlagOperation: 1,
-    AddPartitionsOperation: 1,
-    RebalanceOperation: 1,
-    AdmitBrokerOperation: COMPARISON_LEVEL,
-    PurgeStreamOperation: 3,
-    EraseMessagesOperation: 4,
-    ReleasePartitionsOperation: HANDOVER_LEVEL,
-    ChangeMembersOperation: FeatureLevel.GROUPS,
-    SkipMessageOperation: FeatureLevel.GROUPS,
-    ClearSkipsOperation: FeatureLevel.GROUPS,
-    RecordGapsOperation: GAPS_LEVEL,
-    FenceKeysOperation: KEY_FENCE_LEVEL,
-    GiveUpOffsetsOperation: MANIFEST_LEVEL,
-    AgreeOnDeletionsOperation: DELETIONS_LEVEL,
-    ReassignPartitionsOperation: 1,  # 0.1.0 could decode this operation, but completed it differently
-}
-
-
-def level_of(operation: Operation) -> int:
-    """Return the feature level that a broker needs to apply an operation."""
-    if isinstance(operation, EditStreamOperation) and operation.key_fence:
-        return max(KEY_FENCE_LEVEL, _level_of_settings(operation))
-    # Settings up to level 5 do not count in every operation, and released levels cannot be corrected.
-    of_settings = _level_of_settings(operation)
-    if of_settings > STREAM_STATE_LEVEL:
-        return of_settings
-    if isinstance(operation, FinishUpgradeOperation):
-        return operation.level
-    if isinstance(operation, EraseMessagesOperation) and (operation.whole_keys or operation.keeps_earlier):
-        return FeatureLevel.ERASURE_HISTORY
-    if (isinstance(operation, EraseMessagesOperation) and operation.keys) or (
-        isinstance(operation, RecordMirrorCheckOperation) and operation.check.clean_at_start
-    ):
-        return DELETIONS_LEVEL
-    if isinstance(operation, SyncMirrorSettingsOperation) or (
-        isinstance(operation, PromoteMirrorOperation) and operation.state_ns
-    ):
-        return STREAM_STATE_LEVEL
-    if isinstance(operation, CreateStreamOperation) and operation.mirror:
-        return STREAM_STATE_LEVEL if operation.mirror.followed else MIRRORS_LEVEL
-    if isinstance(operation, MirrorOperation):
-        return MIRRORS_LEVEL
-    if isinstance(operation, RegisterBrokerOperation) and operation.returns:
-        return 4  # earlier versions do not let a removed broker register again
-    if isinstance(operation, JoinGroupOperation) and operation.work_timeout_ms:
-        return FeatureLevel.GROUPS
-    if isinstance(operation, JoinGroupOperation) and operation.handover_timeout_ms:
-        return HANDOVER_LEVEL
-    if isinstance(operation, JoinGroupOperation) and (operation.instance or operation.replaced):
-        return 4  # earlier versions do not let a consumer replace a member with the same id
-    if isinstance(operation, WithdrawReplicasOperation) and operation.leader_epochs:
-        return 1  # the first version ignored `leader_epochs`
-    if isinstance(operation, CreateStreamOperation) and operation.more_subjects:
-        return 4  # earlier versions would record only the first subject
-    if isinstance(operation, EditStreamOperation) and (operation.add_subjects or operation.remove_subjects):
-        return 4
-    if isinstance(operation, CreateStreamOperation):
-        return of_settings
-    if isinstance(operation, EditStreamOperation):
-        return max(3, of_settings)
-    if isinstance(operation, EraseMessagesOperation) and operation.ids:
-        return ERASED_IDS_LEVEL
-    if isinstance(operation, DeleteStreamOperation) and operation.noted:
-        return 2  # earlier versions kept only the UUID of a deleted stream
-    if isinstance(operation, ChangeLeadersOperation) and any(
-        change.mode is ElectionMode.COMPARED for change in operation.changes
-    ):
-        return COMPARISON_LEVEL
-    return _LEVELS.get(type(operation), 0)
-
-
-def _level_of_settings(operation: Operation) -> int:
-    """Return the feature level needed for the stream settings that an operation sets or resets.
-
-    A version below that level does not know the settings and would drop them from its snapshots.
-    """
-    if not isinstance(operation, (CreateStreamOperation, EditStreamOperation, SyncMirrorSettingsOperation)):
-        return 0
-    reset = operation.reset if isinstance(operation, EditStreamOperation) else ()
-    names = {*operation.settings.given(), *reset}
-    return max((setting.level for name, setting in FIELDS.items() if name in names), default=0)
-
 
 def check_level(operation: Operation, level: int, brokers: Iterable[RegisteredBroker]) -> None:
     """Raise FAILED_PRECONDITION if an operation is incompatible with a broker's feature level.
@@ -223,7 +106,7 @@ def check_level(operation: Operation, level: int, brokers: Iterable[RegisteredBr
             )
         if not operation.returns:
             return
-    needed = level_of(operation)
+    needed = operation.level
     if needed > level:
         check_support(needed, (broker for broker in brokers if not _is_removed(operation, broker)))
 

@@ -24,6 +24,8 @@ from liftbridge.core.metadata.model import (
 )
 from liftbridge.core.metadata.operation_format import decode_stream_id, envelope
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
+from liftbridge.protocol.stream_settings import level_of_settings
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +35,10 @@ class RecordMirrorCheckOperation:
     name: str
     stream_id: uuid.UUID
     check: MirrorDivergenceResult
+
+    @property
+    def level(self) -> FeatureLevel:
+        return FeatureLevel.DELETIONS if self.check.clean_at_start else FeatureLevel.MIRRORS
 
     def encode(self) -> bytes:
         check = internal_pb2.SourceCheck(**self.check._asdict())
@@ -57,6 +63,10 @@ class SyncMirrorSettingsOperation:
     guarantees: DurabilitySettings
     followed: MirrorSyncState
 
+    @property
+    def level(self) -> FeatureLevel:
+        return max(FeatureLevel.STREAM_STATE, level_of_settings(self.settings.given()))
+
     def encode(self) -> bytes:
         body = internal_pb2.FollowSource(
             name=self.name,
@@ -74,6 +84,8 @@ class StopMirrorOperation:
 
     name: str
     stream_id: uuid.UUID
+
+    level = FeatureLevel.MIRRORS
 
     def encode(self) -> bytes:
         body = internal_pb2.StopMirror(name=self.name, stream_id=self.stream_id.bytes)
@@ -97,6 +109,10 @@ class PromoteMirrorOperation:
     next_offsets: tuple[int, ...]
     leader_epochs: tuple[int, ...]
     state_ns: int = 0
+
+    @property
+    def level(self) -> FeatureLevel:
+        return FeatureLevel.STREAM_STATE if self.state_ns else FeatureLevel.MIRRORS
 
     def encode(self) -> bytes:
         body = internal_pb2.PromoteMirror(

@@ -7,6 +7,9 @@ replay.
 The stored form never changes, because a journal outlives the version that wrote it. It has a kind, a layout
 version and a body. An unknown kind or version is an error that names it. It is never skipped, because a
 broker that skips an operation would differ from all others from then on.
+
+Each operation has a `level`, the feature level that a broker needs to apply it (`features.py`). Where a field
+was added later, the level depends on whether that field is used, because earlier releases would ignore it.
 """
 
 from __future__ import annotations
@@ -49,6 +52,8 @@ from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.replica_operations import RebalanceOperation, ReplicaOperation
 from liftbridge.core.metadata.stream_operations import StreamOperation
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
+from liftbridge.protocol.stream_settings import level_of_settings
 
 __all__ = [
     "AddPartitionsOperation",
@@ -98,6 +103,16 @@ class CreateStreamOperation:
     more_subjects: tuple[str, ...] = ()
     mirror: MirrorRecord | None = None
 
+    @property
+    def level(self) -> FeatureLevel:
+        of_settings = level_of_settings(self.settings.given())
+        # Beside a mirror or several subjects, settings up to this level were released as not counting.
+        if of_settings > FeatureLevel.STREAM_STATE:
+            return of_settings
+        if self.mirror:
+            return FeatureLevel.STREAM_STATE if self.mirror.followed else FeatureLevel.MIRRORS
+        return FeatureLevel.SEVERAL_SUBJECTS if self.more_subjects else of_settings
+
     def encode(self) -> bytes:
         body = internal_pb2.CreateStream(
             name=self.name,
@@ -127,6 +142,8 @@ class AddPartitionsOperation:
     first: int
     partitions: tuple[ReplicaPlacement, ...]
 
+    level = FeatureLevel.MAINTENANCE
+
     def encode(self) -> bytes:
         body = internal_pb2.AddPartitions(
             name=self.name,
@@ -153,6 +170,10 @@ class DeleteStreamOperation:
     request: int = 0
     noted: bool = False
 
+    @property
+    def level(self) -> FeatureLevel:
+        return FeatureLevel.DELETION_NOTES if self.noted else FeatureLevel.BASE
+
     def encode(self) -> bytes:
         body = internal_pb2.DeleteStream(
             name=self.name, stream_id=self.stream_id.bytes, request=self.request, noted=self.noted
@@ -176,6 +197,8 @@ class PauseStreamOperation:
     resume_all: bool
     time_ns: int
 
+    level = FeatureLevel.BASE
+
     def encode(self) -> bytes:
         body = internal_pb2.PauseStream(
             name=self.name,
@@ -196,6 +219,8 @@ class ResumeStreamOperation:
     partitions: tuple[int, ...]
     time_ns: int
 
+    level = FeatureLevel.BASE
+
     def encode(self) -> bytes:
         body = internal_pb2.ResumeStream(
             name=self.name,
@@ -215,6 +240,8 @@ class SetStreamReadonlyOperation:
     partitions: tuple[int, ...]
     readonly: bool
     time_ns: int
+
+    level = FeatureLevel.BASE
 
     def encode(self) -> bytes:
         body = internal_pb2.SetStreamReadonly(
@@ -252,6 +279,14 @@ class JoinGroupOperation:
     handover_timeout_ms: int = 0
     work_timeout_ms: int = 0
 
+    @property
+    def level(self) -> FeatureLevel:
+        if self.work_timeout_ms:
+            return FeatureLevel.GROUPS
+        if self.handover_timeout_ms:
+            return FeatureLevel.HANDOVER
+        return FeatureLevel.MEMBER_INSTANCES if self.instance or self.replaced else FeatureLevel.BASE
+
     def encode(self) -> bytes:
         body = internal_pb2.JoinGroup(
             group_id=self.group_id,
@@ -283,6 +318,8 @@ class LeaveGroupOperation:
     joined: int
     expired: bool = False
 
+    level = FeatureLevel.BASE
+
     def encode(self) -> bytes:
         body = internal_pb2.LeaveGroup(
             group_id=self.group_id, consumer_id=self.consumer_id, joined=self.joined, expired=self.expired
@@ -313,6 +350,8 @@ class ReleasePartitionsOperation:
     consumer_id: str
     partitions: tuple[Revocation, ...]
 
+    level = FeatureLevel.HANDOVER
+
     def encode(self) -> bytes:
         body = internal_pb2.ReleasePartitions(
             group_id=self.group_id,
@@ -336,6 +375,8 @@ class ChangeMembersOperation:
     group_id: str
     changes: tuple[MemberChange, ...]
 
+    level = FeatureLevel.GROUPS
+
     def encode(self) -> bytes:
         changes = [change.encode() for change in self.changes]
         body = internal_pb2.ChangeMembers(group_id=self.group_id, changes=changes)
@@ -353,6 +394,8 @@ class ChangeCoordinatorOperation:
     group_id: str
     coordinator: str
     epoch: int
+
+    level = FeatureLevel.BASE
 
     def encode(self) -> bytes:
         body = internal_pb2.ChangeGroupCoordinator(

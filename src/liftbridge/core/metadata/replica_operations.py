@@ -23,6 +23,7 @@ from liftbridge.core.metadata.operation_format import (
     envelope,
 )
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 
 class ElectionMode(Enum):
@@ -60,6 +61,8 @@ class AlterIsrOperation:
 
     changes: tuple[IsrChange, ...]
 
+    level = FeatureLevel.BASE
+
     def encode(self) -> bytes:
         changes = [
             internal_pb2.IsrChange(
@@ -94,6 +97,11 @@ class ChangeLeadersOperation:
     """The operation that changes partition leaders, for a failover, a transfer or a rebalance."""
 
     changes: tuple[LeaderChange, ...]
+
+    @property
+    def level(self) -> FeatureLevel:
+        is_compared = any(change.mode is ElectionMode.COMPARED for change in self.changes)
+        return FeatureLevel.LOG_COMPARISON if is_compared else FeatureLevel.BASE
 
     def encode(self) -> bytes:
         changes = [
@@ -130,6 +138,8 @@ class ReassignPartitionsOperation:
 
     changes: tuple[ReplicaReassignment, ...]
 
+    level = FeatureLevel.MAINTENANCE
+
     def encode(self) -> bytes:
         changes = [
             internal_pb2.Reassignment(
@@ -158,6 +168,8 @@ class RecordGapsOperation:
 
     changes: tuple[GapChange, ...]
 
+    level = FeatureLevel.GAPS
+
     def encode(self) -> bytes:
         body = internal_pb2.RecordGaps()
         for change in self.changes:
@@ -172,6 +184,8 @@ class RebalanceOperation:
     """The idempotent operation that starts a cluster rebalance (`moves.py`), or stops it if `end` is true."""
 
     end: bool = False
+
+    level = FeatureLevel.MAINTENANCE
 
     def encode(self) -> bytes:
         return envelope(internal_pb2.BALANCE, internal_pb2.Balance(end=self.end))

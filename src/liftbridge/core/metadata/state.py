@@ -46,7 +46,6 @@ from liftbridge.core.metadata.features import (
     LANES_LEVEL,
     TOPOLOGY_LEVEL,
     check_level,
-    level_of,
     supported_level,
 )
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, ConsumerGroupTable
@@ -210,7 +209,7 @@ class ClusterState:
         Code that proposes an operation without a user's request checks this first, and otherwise falls back
         to an older operation.
         """
-        return level_of(operation) <= self.usable_level
+        return operation.level <= self.usable_level
 
     @property
     def deleted_ids(self) -> Collection[uuid.UUID]:
@@ -332,11 +331,11 @@ class ClusterState:
             outcome = changed(index, stream, operation, records_gaps=self.in_effect(GAPS_LEVEL))
             self._replace(outcome)
         self._applied_index = index
-        self._feature_level = max(self._feature_level, level_of(operation))
+        self._feature_level = max(self._feature_level, int(operation.level))
         return outcome
 
     def _apply_to_cluster(self, index: int, operation: ClusterOperation) -> ClusterOperationResult:
-        compares = max(self._feature_level, level_of(operation)) >= COMPARISON_LEVEL
+        compares = max(self._feature_level, operation.level) >= COMPARISON_LEVEL
         changes = PartitionChangeSet(
             index,
             self._by_id,

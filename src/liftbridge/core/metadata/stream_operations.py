@@ -23,6 +23,8 @@ from liftbridge.core.metadata.model import (
 )
 from liftbridge.core.metadata.operation_format import decode_stream_id, envelope
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
+from liftbridge.protocol.stream_settings import level_of_settings
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +49,16 @@ class EditStreamOperation:
     add_subjects: tuple[str, ...] = ()
     remove_subjects: tuple[str, ...] = ()
     key_fence: int = 0
+
+    @property
+    def level(self) -> FeatureLevel:
+        of_settings = level_of_settings([*self.settings.given(), *self.reset])
+        if self.key_fence:
+            return max(FeatureLevel.KEY_FENCE, of_settings)
+        # Beside a change of subjects, settings up to this level were released as not counting.
+        if of_settings <= FeatureLevel.STREAM_STATE and (self.add_subjects or self.remove_subjects):
+            return FeatureLevel.SEVERAL_SUBJECTS
+        return max(FeatureLevel.STREAM_EDITS, of_settings)
 
     def encode(self) -> bytes:
         body = internal_pb2.EditStream(
@@ -73,6 +85,8 @@ class FenceKeysOperation:
     name: str
     stream_id: uuid.UUID
     lifts: int = 0
+
+    level = FeatureLevel.KEY_FENCE
 
     def encode(self) -> bytes:
         body = internal_pb2.FenceKeys(name=self.name, stream_id=self.stream_id.bytes, lifts=self.lifts)
@@ -104,6 +118,8 @@ class PurgeStreamOperation:
     name: str
     stream_id: uuid.UUID
     partitions: tuple[PartitionPurgePoint, ...]
+
+    level = FeatureLevel.STREAM_EDITS
 
     def encode(self) -> bytes:
         body = internal_pb2.PurgeStream(
@@ -146,6 +162,14 @@ class EraseMessagesOperation:
     keeps_earlier: bool = False
     inherited: bytes = b""
 
+    @property
+    def level(self) -> FeatureLevel:
+        if self.whole_keys or self.keeps_earlier:
+            return FeatureLevel.ERASURE_HISTORY
+        if self.keys:
+            return FeatureLevel.DELETIONS
+        return FeatureLevel.ERASED_IDS if self.ids else FeatureLevel.ERASURES
+
     def encode(self) -> bytes:
         body = internal_pb2.EraseMessages(
             name=self.name,
@@ -179,6 +203,8 @@ class GiveUpOffsetsOperation:
     next_offset: int
     leader_epoch: int
 
+    level = FeatureLevel.MANIFEST
+
     def encode(self) -> bytes:
         body = internal_pb2.GiveUpOffsets(
             name=self.name,
@@ -199,6 +225,8 @@ class AgreeOnDeletionsOperation:
     partition: int
     leader_epoch: int
     agreement: DeletionAgreement
+
+    level = FeatureLevel.DELETIONS
 
     def encode(self) -> bytes:
         body = internal_pb2.AgreeOnDeletions(
@@ -228,6 +256,8 @@ class SkipMessageOperation:
     offset: int
     leader_epoch: int
 
+    level = FeatureLevel.GROUPS
+
     def encode(self) -> bytes:
         skip = internal_pb2.SkippedMessage(
             group_id=self.group_id,
@@ -247,6 +277,8 @@ class ClearSkipsOperation:
     stream_id: uuid.UUID
     group_id: str
     partitions: tuple[int, ...] = ()
+
+    level = FeatureLevel.GROUPS
 
     def encode(self) -> bytes:
         body = internal_pb2.ClearSkips(
