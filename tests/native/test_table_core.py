@@ -18,8 +18,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from rounds import soak
 
-from liftbridge.client._tables.columns import TableColumnSpec, columns_of, of_schema
-from liftbridge.client._tables.inference import JsonTypeInferrer
+from liftbridge.client.arrow.columns import TableColumnSpec, columns_of, of_schema
+from liftbridge.client.arrow.inference import JsonTypeInferrer
 from liftbridge.client.values import nanoseconds_of
 from liftbridge.native._table import (
     ArrowBatchBuilder,

@@ -13,7 +13,7 @@ from virtual_cluster.servers import form_quiet, log_of, start, stop, wait_log
 
 from liftbridge.admin.recovery import planned_recovery
 from liftbridge.cli.logs import log as log_command
-from liftbridge.client._tables.table import TableError
+from liftbridge.client.arrow.table import TableError
 from liftbridge.log.write_ahead import IDLE_SECONDS
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.tables.directory import DataDirectorySource

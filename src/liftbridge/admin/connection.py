@@ -198,8 +198,7 @@ def _resolve_token(
     `--token-file` takes precedence over LIFTBRIDGE_CLIENT_TOKEN, which takes precedence over a token file
     named by the environment or the context.
     """
-    from liftbridge.client._connections.credentials import read_token
-    from liftbridge.protocol.credentials import credentials_in
+    from liftbridge.protocol.credentials import credentials_in, read_token
 
     variable = ENV_PREFIX + "TOKEN"
     given = None if flags.token_file else environ.get(variable)

@@ -19,7 +19,6 @@ from datetime import timedelta
 from liftbridge import client as lc
 from liftbridge.backup.export import is_unfinished
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
-from liftbridge.client._streams.stream_subjects import put_subjects
 from liftbridge.core.metadata.model import StreamSettings, settings_of_request
 from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.core.metadata.validation import check_create_stream
@@ -28,6 +27,7 @@ from liftbridge.protocol.coverage import Period
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.stream_settings import FIELDS, REPLICATED
+from liftbridge.protocol.subjects import put_subjects
 from liftbridge.stream_state.description import (
     carried_settings,
     definition_of,

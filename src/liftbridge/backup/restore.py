@@ -33,7 +33,7 @@ from liftbridge.backup.plan import (
 )
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.selection import RestoreMessageFilter
-from liftbridge.client._streams.stream_subjects import several_subjects
+from liftbridge.client.errors import several_subjects
 from liftbridge.proto import backup_pb2
 from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.coverage import Cause, Period

@@ -11,14 +11,15 @@
 
 Import all names from this package. `liftbridge.client.sync` offers the same API without `await`, and
 `liftbridge.client.taskiq` is a broker for taskiq. `errors`, `options` and `values` define the exceptions, the
-settings and the data types. `lowlevel` is for the server only. The other modules are private:
+settings and the data types. `lowlevel` and `arrow` are for the other packages of Liftbridge, and may change
+in any release. The other modules are private:
 
 - `_client`: `Client` and `connect`. `_names` and `_shared_names` list the exported names.
 - `_publish`: single publishes, the pipelined `Publisher`, and sequence numbers for safe retries.
 - `_subscribe`: subscriptions to one partition or to a whole stream, and `Client.latest`.
 - `_groups`: the consumer group member.
 - `_queues`: the work queue worker.
-- `_tables`: streams as Arrow tables.
+- `_tables`: reads the rows of tables from servers.
 - `_cluster`: the operator API, `client.cluster`.
 - `_streams`: helpers for creating and editing streams, and the requests for one key of a keyed stream.
 - `_sync`: the synchronous wrappers and their event loop thread.

@@ -33,13 +33,11 @@ from liftbridge.client._publish.single import refusal_of
 from liftbridge.client._queues.delays import DeliverAt, delayed
 from liftbridge.client._queues.methods import ClientWorkQueueMixin
 from liftbridge.client._streams.existing_stream import check_existing_stream
-from liftbridge.client._streams.keyed import KeyReader, append_request, is_valid_key
+from liftbridge.client._streams.keyed import KeyReader, append_request
 from liftbridge.client._streams.stream_subjects import (
     NO_DURABILITY,
     NO_KEYED_STREAMS,
     log_warnings,
-    put_subjects,
-    several_subjects,
     subjects_of,
 )
 from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscription
@@ -47,7 +45,7 @@ from liftbridge.client._subscribe.coverage import offsets_between, period_betwee
 from liftbridge.client._subscribe.default_partition import DefaultPartitionSubscription
 from liftbridge.client._subscribe.latest import LatestMessageSearch
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
-from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec, leader_info
+from liftbridge.client._subscribe.subscription import Subscription, SubscriptionSpec, leader_info
 from liftbridge.client._tables.methods import ClientTableMixin
 from liftbridge.client._tracing.traced_publishing import TracedPublisher
 from liftbridge.client._tracing.tracing import reading_of, spans_of, with_send_span
@@ -60,6 +58,7 @@ from liftbridge.client.errors import (
     StreamDeletedError,
     StreamExistsError,
     UnsupportedError,
+    several_subjects,
 )
 from liftbridge.client.options import Options
 from liftbridge.client.values import (
@@ -71,6 +70,7 @@ from liftbridge.client.values import (
     KeyHistory,
     Message,
     Metadata,
+    OnGap,
     PartitionInfo,
     StartPosition,
     StopPosition,
@@ -82,9 +82,10 @@ from liftbridge.client.values import (
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.coverage import UncoveredPeriod
 from liftbridge.protocol.filters import SubscriptionFilter
-from liftbridge.protocol.keys import partition_of_key
+from liftbridge.protocol.keys import is_valid_key, partition_of_key
 from liftbridge.protocol.names import CURSORS_STREAM, STREAM_CREATED_HEADER
 from liftbridge.protocol.stream_settings import REPLICATED, SETTINGS
+from liftbridge.protocol.subjects import put_subjects
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

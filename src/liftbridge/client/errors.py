@@ -14,10 +14,15 @@ in the class attribute `advice`.
 from __future__ import annotations
 
 import enum
-from typing import Any, TypeVar
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from liftbridge.protocol.error_texts import reason_in_text
 from liftbridge.protocol.reasons import Reason
+
+if TYPE_CHECKING:
+    from liftbridge.proto import api_pb2
 
 __all__ = [
     "AckTimeoutError",
@@ -343,3 +348,17 @@ _CLASSES: dict[StatusCode, type[RpcError]] = {
 def from_status(code: StatusCode, message: str, *, may_have_run: bool = True, reason: str = "") -> RpcError:
     """Return the exception for the gRPC status that ended a call. `reason` is empty if none was sent."""
     return _CLASSES.get(code, RpcError)(code, message, may_have_run=may_have_run, reason=reason)
+
+
+ONLY_ONE_SUBJECT = "this server knows only streams with one subject"
+
+
+@contextmanager
+def several_subjects(request: api_pb2.CreateStreamRequest) -> Iterator[None]:
+    """Raise UnsupportedError if the server rejects a creation because it supports only one subject."""
+    try:
+        yield
+    except InvalidArgumentError as error:
+        if request.moreSubjects and request.moreSubjects[0] and error.reason == Reason.SUBJECT_MISSING:
+            raise UnsupportedError.of(Reason.UNIMPLEMENTED, ONLY_ONE_SUBJECT) from error
+        raise

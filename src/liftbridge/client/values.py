@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from functools import cache
@@ -111,6 +111,10 @@ class Gap:
     def count(self) -> int:
         """The number of missing offsets."""
         return self.next - self.first
+
+
+OnGap = Callable[[Gap], None]
+"""A callback for messages that were removed before they were read."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,14 +23,13 @@ import uvicorn
 
 from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.admin.errors import CommandError, ExitStatus
-from liftbridge.client._connections.tls import PassphraseCallback
 from liftbridge.console.app import ConsoleSettings, make_app
 from liftbridge.console.login import PasswordAuthenticator
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.net.listening import ALL, open_listeners
 from liftbridge.protocol.token_file import TokenFileError
 from liftbridge.util.file_watch import FileChangeWatcher
-from liftbridge.util.pem_files import load_pair
+from liftbridge.util.pem_files import PassphraseCallback, load_pair
 
 DEFAULT_LISTEN = "127.0.0.1:8292"
 

@@ -149,7 +149,7 @@ cdef class ArrowBatchBuilder:
     """A builder of Arrow record batches, which adds one row per message.
 
     Arguments:
-        columns: the `TableColumnSpec` objects of client/_tables/columns.py.
+        columns: the `TableColumnSpec` objects of client/arrow/columns.py.
         only: the filter for messages; None lets all pass.
         batch_bytes: the approximate size at which a record batch is full.
     """

@@ -21,10 +21,11 @@ Tests: tests/protocol/test_coverage.py, tests/cli/transfer/test_complete_reads.p
 from __future__ import annotations
 
 import enum
+import logging
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
 EARLIEST = -(1 << 63)
 LATEST = (1 << 63) - 1
 ALL_OFFSETS = range(LATEST)
+
+# Programs that read messages configure this logger.
+logger = logging.getLogger("liftbridge.client")
 
 
 class Cause(enum.Enum):
@@ -279,3 +283,9 @@ def _partitions_text(partitions: set[int]) -> str:
     if len(numbers) > 2 and numbers[-1] - numbers[0] == len(numbers) - 1:
         return f"partitions {numbers[0]} to {numbers[-1]}"
     return f"partitions {', '.join(map(str, numbers))}"
+
+
+def log_uncovered(periods: Iterable[UncoveredPeriod]) -> None:
+    """Log warnings whose records also have the periods as dictionaries, in the attribute `uncovered`."""
+    for text, described in describe_uncovered(periods):
+        logger.warning("%s", text, extra={"uncovered": list(map(asdict, described))})

@@ -7,11 +7,14 @@ are sent only over TLS or to a loopback address.
 from __future__ import annotations
 
 import ipaddress
+from pathlib import Path
 
+from liftbridge.util.limited_files import read_limited
 from liftbridge.util.user_text import decode, unwrapped
 
 HEADER = "authorization"
 MAX_CHARACTERS = 1024
+_MAX_FILE_BYTES = 4 * MAX_CHARACTERS + 1024  # allows for any encoding and a short comment after the token
 
 
 def check_credentials(text: str) -> str:
@@ -38,3 +41,8 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host.strip("[]").partition("%")[0]).is_loopback
     except ValueError:
         return host.lower() == "localhost"
+
+
+def read_token(path: Path) -> str:
+    """Read a token from a file. Raises OSError and ValueError, whose messages omit the token."""
+    return credentials_in(read_limited(path, _MAX_FILE_BYTES))

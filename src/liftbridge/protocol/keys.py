@@ -12,3 +12,7 @@ MAX_EVENTS = 1000
 def partition_of_key(key: bytes, partitions: int) -> int:
     """Return the partition in which a keyed stream keeps a key, and which `by_key` chooses for it."""
     return crc32(key) % partitions
+
+
+def is_valid_key(key: object) -> bool:
+    return isinstance(key, bytes) and 0 < len(key) <= MAX_KEY_BYTES

@@ -14,10 +14,9 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Literal
 
-from liftbridge.client._subscribe.subscription import OnGap
-from liftbridge.client._tables.query import TableQuery, TableStart
-from liftbridge.client._tables.table import Table, TableError
-from liftbridge.client.values import StopPosition
+from liftbridge.client.arrow.query import TableQuery, TableStart
+from liftbridge.client.arrow.table import Table, TableError
+from liftbridge.client.values import OnGap, StopPosition
 from liftbridge.tables.sources import open_source
 
 __all__ = ["table", "Table", "TableError"]

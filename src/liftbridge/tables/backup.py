@@ -7,6 +7,7 @@ Invariant: all scans return the same rows. A scan fails if the file changed afte
 
 from __future__ import annotations
 
+import logging
 import os
 import stat
 from collections.abc import Container, Generator, Iterable, Iterator
@@ -16,13 +17,14 @@ from typing import BinaryIO
 
 from liftbridge.backup.file_format import BackupFileError, check_complete, gap_text, read_blocks
 from liftbridge.backup.file_inventory import BackupFileInventory
-from liftbridge.client._subscribe.subscription import logger
-from liftbridge.client._tables.query import TableQuery
-from liftbridge.client._tables.table import MessageChunk, SourceItem, TableError
+from liftbridge.client.arrow.query import TableQuery
+from liftbridge.client.arrow.table import MessageChunk, SourceItem, TableError
 from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.native._table import PartitionScanCursor, frames_of_backup
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.coverage import Cause, UncoveredPeriod, find_uncovered
+
+logger = logging.getLogger("liftbridge.client")
 
 
 class BackupFileSource:

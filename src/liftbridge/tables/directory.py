@@ -17,8 +17,8 @@ from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.datadir.offline import OfflineDirectory, OfflineDirectoryError, Purpose
 from liftbridge.broker.metadata.journal_format import JournalError
 from liftbridge.broker.metadata.stored_state import read_stored_state
-from liftbridge.client._tables.query import TableQuery
-from liftbridge.client._tables.table import MessageChunk, SourceItem, TableError
+from liftbridge.client.arrow.query import TableQuery
+from liftbridge.client.arrow.table import MessageChunk, SourceItem, TableError
 from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.client.values import Gap
 from liftbridge.core.metadata.model import StreamRecord

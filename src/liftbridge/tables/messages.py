@@ -15,11 +15,10 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
 from operator import attrgetter
 
-from liftbridge.client._subscribe.coverage import log_uncovered
-from liftbridge.client._tables.query import TableQuery
-from liftbridge.client._tables.table import MessageChunk, TableError
+from liftbridge.client.arrow.query import TableQuery
+from liftbridge.client.arrow.table import MessageChunk, TableError
 from liftbridge.client.values import Gap, Message, message_from
-from liftbridge.protocol.coverage import UncoveredPeriod
+from liftbridge.protocol.coverage import UncoveredPeriod, log_uncovered
 from liftbridge.protocol.grpc_messages import split_messages
 from liftbridge.stream_state.messages import decode_stored
 from liftbridge.tables.sources import open_source

@@ -8,6 +8,7 @@ so `backup --keep` may delete one of them, which fails the scan.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Container, Generator, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -15,14 +16,15 @@ from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.objects.history import objects_in
 from liftbridge.backup.objects.reading import ObjectBackupReader
 from liftbridge.backup.reporting import BackupError, BackupFailureKind
-from liftbridge.client._subscribe.subscription import logger
-from liftbridge.client._tables.query import TableQuery
-from liftbridge.client._tables.table import MessageChunk, SourceItem, TableError
+from liftbridge.client.arrow.query import TableQuery
+from liftbridge.client.arrow.table import MessageChunk, SourceItem, TableError
 from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.native._table import PartitionScanCursor
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.coverage import find_uncovered
 from liftbridge.tables.backup import frames_in_span, gap_affects
+
+logger = logging.getLogger("liftbridge.client")
 
 
 class ObjectBackupSource:

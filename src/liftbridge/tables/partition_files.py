@@ -9,6 +9,7 @@ by retention are reported, and damage is an error.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import uuid
@@ -19,8 +20,7 @@ from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, BatchCodec, LogSegment, first_offset_since
 from liftbridge.broker.datadir.manifest import promise_of
-from liftbridge.client._subscribe.subscription import logger
-from liftbridge.client._tables.table import TableError
+from liftbridge.client.arrow.table import TableError
 from liftbridge.log.encryption_keys import MasterKeyError, MasterKeyring, MissingKeyError, key_of
 from liftbridge.log.errors import LogError
 from liftbridge.log.files import INDEX_SUFFIX, READ_CHUNK_BYTES
@@ -32,6 +32,8 @@ from liftbridge.log.segment_shift import is_shift_name
 from liftbridge.log.segments import scan_through, scan_to
 from liftbridge.native._table import PartitionScanCursor
 from liftbridge.protocol.coverage import EARLIEST
+
+logger = logging.getLogger("liftbridge.client")
 
 _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log(\.swap)?")
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Protocol
 
 from liftbridge.backup import is_url
-from liftbridge.client._tables.query import TableQuery
-from liftbridge.client._tables.table import TableRowSource
+from liftbridge.client.arrow.query import TableQuery
+from liftbridge.client.arrow.table import TableRowSource
 
 
 class StoredSource(TableRowSource, Protocol):

@@ -13,10 +13,10 @@ import anyio
 import anyio.to_thread
 
 from liftbridge.client import Client as AsyncClient
-from liftbridge.client._streams.keyed import is_valid_key
-from liftbridge.client._sync.client import run_with
 from liftbridge.client.errors import NotFoundError, StreamExistsError, UnsupportedError
+from liftbridge.client.lowlevel import run_with
 from liftbridge.client.sync import Ack, Client, Message, Outgoing
+from liftbridge.protocol.keys import is_valid_key
 from liftbridge.testing.server import Server
 from liftbridge.testing.workers import running
 

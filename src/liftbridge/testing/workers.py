@@ -7,10 +7,11 @@ import inspect
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
-from liftbridge.client._queues.sigterm import SIGTERM
-from liftbridge.client._sync.stopping import StopRequest, ThreadStopped, stoppable_by
+from liftbridge.util.sigterm import SIGTERM
+from liftbridge.util.thread_stopping import StopRequest, ThreadStopped, stoppable_by
 
 
 @contextmanager
@@ -56,8 +57,10 @@ def running(main: Callable[[], object], timeout: float) -> Iterator[None]:
 async def _cancel_on_sigterm(main: Coroutine[Any, Any, object]) -> None:
     """Run `main` and cancel it once on SIGTERM, so that `finally` blocks can still await their cleanup."""
     task = asyncio.ensure_future(main)
-    sigterm = asyncio.ensure_future(SIGTERM.wait())
-    await asyncio.wait([task, sigterm], return_when=asyncio.FIRST_COMPLETED)
+    received = asyncio.Event()
+    sigterm = asyncio.ensure_future(received.wait())
+    with SIGTERM.waking(partial(task.get_loop().call_soon_threadsafe, received.set)):
+        await asyncio.wait([task, sigterm], return_when=asyncio.FIRST_COMPLETED)
     sigterm.cancel()
     task.cancel()
     with suppress(asyncio.CancelledError):

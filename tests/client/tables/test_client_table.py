@@ -211,7 +211,7 @@ def test_column_without_a_value_in_the_first_rows_has_plain_values(client, monke
     assert polars.DataFrame(client.table(name, value="json", columns=chosen)).row(-1) == ("Aä", 5, ["x"])
     assert polars.DataFrame(client.table(name, value="json", columns=["new"])).row(-1) == (True,)
     monkeypatch.setattr(
-        "liftbridge.client._tables.table.Table._read_ahead", lambda *_: False
+        "liftbridge.client.arrow.table.Table._read_ahead", lambda *_: False
     )  # it is further away
     assert polars.DataFrame(client.table(name, value="json", columns=chosen)).row(-1) == ("Aä", "5", ["x"])
 
@@ -322,7 +322,8 @@ def test_tables_need_no_library_and_cost_other_programs_nothing(server, shop):
 import sys
 from liftbridge.client.sync import connect
 client = connect({server.address!r})
-loaded = [name for name in sys.modules if "liftbridge" in name and "table" in name]
+ours = [name for name in sys.modules if "liftbridge" in name]
+loaded = [name for name in ours if "table" in name or "arrow" in name]
 assert sorted(loaded) == ["liftbridge.client._tables", "liftbridge.client._tables.methods"], loaded
 sys.modules["pyarrow"] = None
 import duckdb, polars

@@ -16,7 +16,7 @@ from table_support import offsets, publish, read
 
 import liftbridge.client as lc
 from liftbridge.client import sync
-from liftbridge.client._tables.table import TableError
+from liftbridge.client.arrow.table import TableError
 
 COUNT = 400
 VALUES = [bytes(100_000)] * COUNT  # several batches, and more than a scan reads ahead
@@ -88,7 +88,7 @@ def test_error_half_way_reaches_the_reader(server, large, reader, polars, duckdb
 
 
 def test_readers_take_the_empty_batches_of_a_query_that_waits(client, large, monkeypatch, polars, duckdb):
-    monkeypatch.setattr("liftbridge.client._tables.table.BATCH_SECONDS", 0.001)
+    monkeypatch.setattr("liftbridge.client.arrow.table.BATCH_SECONDS", 0.001)
     monkeypatch.setattr("liftbridge.client._tables.server.BATCH_SECONDS", 0.001)
     slow = client.table(large, start=COUNT - 30, columns=["offset", "headers"])
     nothing = client.table(large, keys=[b"absent"])

@@ -8,7 +8,7 @@ from contextlib import suppress
 import anyio
 
 from liftbridge.client import sync
-from liftbridge.client._sync.client import run_with
+from liftbridge.client.lowlevel import run_with
 from model.sites import TIMEOUT
 from model.stream_model import MAX_DELIVER, Letter, Message, Place
 

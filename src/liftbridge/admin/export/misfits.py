@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from liftbridge.admin.errors import CommandError
 
 if TYPE_CHECKING:
-    from liftbridge.client._tables.misfits import ColumnTypeMismatch
+    from liftbridge.client.arrow.misfits import ColumnTypeMismatch
 
 
 class TypeMismatchError(CommandError):
@@ -33,7 +33,7 @@ class TypeMismatchPolicy:
 
     def __call__(self, misfit: ColumnTypeMismatch) -> None:
         # Imported late, since --help does not need it.
-        from liftbridge.client._tables.misfits import NO_OBJECT
+        from liftbridge.client.arrow.misfits import NO_OBJECT
 
         if self._allow_nulls or (misfit.name == NO_OBJECT and "raw_value" in self._columns):
             self._allowed[misfit.name] = misfit
@@ -51,7 +51,7 @@ class TypeMismatchPolicy:
         return [misfit.summary for misfit in self._allowed.values()]
 
     def _explain(self, misfit: ColumnTypeMismatch) -> tuple[str, str]:
-        from liftbridge.client._tables.misfits import NO_OBJECT, OTHER_FIELDS
+        from liftbridge.client.arrow.misfits import NO_OBJECT, OTHER_FIELDS
 
         if misfit.name == NO_OBJECT:
             return "is not a JSON object", "Use --value-as text, keep such values with --column raw_value"

@@ -22,7 +22,7 @@ from liftbridge.util.durable_files import replacing
 from liftbridge.util.formatting import counted
 
 if TYPE_CHECKING:
-    from liftbridge.client._tables.table import Table
+    from liftbridge.client.arrow.table import Table
 
 
 _ROW_GROUP_BYTES = 64 << 20

@@ -1,6 +1,6 @@
 """Keeps everything but the messages of a mirror up to date: settings, consumer state and erasures.
 
-The leader of partition 0 polls the source for the same export that a backup reads (`liftbridge.stream_state`),
+The leader of partition 0 polls the source for the same export that a backup reads (`stream_state`),
 and imports what has changed. It also creates the mirror of the dead-letter stream once the source has one.
 
 The time up to which consumer state has been copied advances with each poll, so it is kept in memory. It is

@@ -18,7 +18,7 @@ _WRITE_BYTES = 64 << 10
 
 def print_stored(options: argparse.Namespace) -> None:
     """Run the command. Raises CommandError and LiftbridgeError."""
-    from liftbridge.client._tables.query import TableQuery
+    from liftbridge.client.arrow.query import TableQuery
     from liftbridge.tables.messages import StoredMessages
 
     for flag in ("group", "follow", "reverse", "resume", "read_replica"):

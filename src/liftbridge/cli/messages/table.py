@@ -25,7 +25,7 @@ from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
 if TYPE_CHECKING:
-    from liftbridge.client._tables.table import Table
+    from liftbridge.client.arrow.table import Table
 
 FORMATS = {".parquet": "parquet", ".arrow": "arrow", ".feather": "arrow", ".csv": "csv"}
 _FORMS = ("bytes", "text", "base64")

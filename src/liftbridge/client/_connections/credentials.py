@@ -22,15 +22,13 @@ from pathlib import Path
 import anyio
 
 from liftbridge.client.errors import Reason, UnauthenticatedError
-from liftbridge.protocol.credentials import MAX_CHARACTERS, check_credentials, credentials_in
+from liftbridge.protocol.credentials import check_credentials, read_token
 from liftbridge.util.file_watch import FileState, state_of
-from liftbridge.util.limited_files import read_limited
 
 Token = str | Path | Callable[[], str | Awaitable[str]]
 """A token, the path of a file that contains one, or a function that returns one."""
 
 _FILE_POLL_INTERVAL = 1.0
-_MAX_FILE_BYTES = 4 * MAX_CHARACTERS + 1024  # allows for any encoding and a short comment after the token
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -121,8 +119,3 @@ class AuthTokenProvider:
         except Exception as error:
             text = f"the function that supplies the token has failed: {type(error).__name__}: {error}"
             raise UnauthenticatedError.of(Reason.UNAUTHENTICATED, text) from error
-
-
-def read_token(path: Path) -> str:
-    """Read a token from a file. Raises OSError and ValueError, whose messages omit the token."""
-    return credentials_in(read_limited(path, _MAX_FILE_BYTES))

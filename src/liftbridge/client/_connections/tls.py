@@ -6,6 +6,7 @@ import os
 import ssl
 from os import PathLike, fspath
 
+from liftbridge.util.pem_files import PassphraseCallback
 from liftbridge.util.reloading_tls import ReloadingSSLContext
 
 
@@ -52,32 +53,3 @@ def tls_context(
     if keylog := os.environ.get("SSLKEYLOGFILE"):
         context.keylog_filename = keylog
     return context
-
-
-class PassphraseCallback:
-    """The callback that gives OpenSSL the passphrase of an encrypted key. It prompts at most once."""
-
-    def __init__(self, file: str | PathLike[str], given: str | None) -> None:
-        self._file = file
-        self._text = given
-        self.was_needed = False
-
-    def __call__(self) -> str:
-        self.was_needed = True
-        if self._text is None:
-            self._text = self._prompt()
-        return self._text
-
-    def _prompt(self) -> str:
-        try:
-            terminal = "CONIN$" if os.name == "nt" else "/dev/tty"
-            os.close(os.open(terminal, os.O_RDWR | getattr(os, "O_NOCTTY", 0)))
-        except OSError:
-            text = (
-                f"the key in {fspath(self._file)} has a pass phrase, and there is no terminal to ask for it; "
-                f"remove it: openssl pkey -in {fspath(self._file)} -out NEW"
-            )
-            raise ValueError(text) from None
-        from getpass import getpass
-
-        return getpass(f"Pass phrase of {fspath(self._file)}: ")

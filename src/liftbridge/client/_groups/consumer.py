@@ -22,14 +22,13 @@ from liftbridge.client._groups.ends import StreamEnds
 from liftbridge.client._groups.heartbeats import HeartbeatThread
 from liftbridge.client._groups.inbox import Inbox, Notice, PartitionCallback
 from liftbridge.client._groups.settings import CursorFetcher, CursorSetter, MemberSettings
-from liftbridge.client._subscribe.subscription import OnGap
 from liftbridge.client._tracing.tracing import reading_of, receiving
 from liftbridge.client._util.background import protected
 from liftbridge.client._util.durations import check_seconds
 from liftbridge.client._util.time_slice import TimeSliceTimer
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.options import Options
-from liftbridge.client.values import Message, StartPosition, names_of
+from liftbridge.client.values import Message, OnGap, StartPosition, names_of
 from liftbridge.protocol.coverage import UncoveredPeriod
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.group_assignments import encode_assignments

@@ -17,8 +17,7 @@ from typing import Any
 import anyio
 
 from liftbridge.client._subscribe.responses import Response, decoded
-from liftbridge.client._subscribe.subscription import OnGap
-from liftbridge.client.values import Gap, Message
+from liftbridge.client.values import Gap, Message, OnGap
 from liftbridge.protocol.group_partitions import OwnedPartition, Position, Tenure, cursor_before
 from liftbridge.util.wakeup import Wakeup
 

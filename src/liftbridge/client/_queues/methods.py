@@ -15,11 +15,11 @@ from liftbridge.client._queues.delays import milliseconds_of
 from liftbridge.client._queues.fetcher import WorkerJobFetcher
 from liftbridge.client._queues.jobs import Job
 from liftbridge.client._queues.runners import AsyncJobRunner, Handler
-from liftbridge.client._queues.sigterm import SIGTERM
 from liftbridge.client._queues.supervisor import JobHandlerSupervisor
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client.options import Options
 from liftbridge.proto import queue_pb2
+from liftbridge.util.sigterm import SIGTERM
 
 _WEEK = 7 * 86_400
 _BOUNDS: dict[str, tuple[float, float]] = {

@@ -22,10 +22,10 @@ from liftbridge.client._queues.holdings import JobDelivery
 from liftbridge.client._queues.interruption import JobHandlerInterrupter
 from liftbridge.client._queues.jobs import Job
 from liftbridge.client._queues.outcomes import log_failure
-from liftbridge.client._queues.sigterm import SIGTERM
 from liftbridge.client._sync.loop import BackgroundEventLoop
 from liftbridge.client._util.background import DetachedTask, threadsafe_callback
 from liftbridge.util.exception_groups import leaves
+from liftbridge.util.sigterm import SIGTERM
 
 Handler = Callable[[Job], Awaitable[object]]
 """A function that processes a job. Returning acknowledges the job, and an exception fails it."""

@@ -21,8 +21,8 @@ import anyio
 from liftbridge.client._queues import outcomes
 from liftbridge.client._queues.fetcher import WorkerJobFetcher
 from liftbridge.client._queues.runners import JobHandlerRunner
-from liftbridge.client._queues.sigterm import SIGTERM
-from liftbridge.client._util.background import BackgroundTaskGroup, ScopedTask, protected
+from liftbridge.client._util.background import BackgroundTaskGroup, ScopedTask, protected, threadsafe_callback
+from liftbridge.util.sigterm import SIGTERM
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -91,7 +91,9 @@ class JobHandlerSupervisor:
             self._ended.set()
 
     async def _end_on_sigterm(self) -> None:
-        await SIGTERM.wait()
+        received = anyio.Event()
+        with SIGTERM.waking(threadsafe_callback(received.set)):
+            await received.wait()
         # Log this, because a program with other tasks keeps running after its worker stops.
         stream = self._fetcher.opening.stream
         logger.info("SIGTERM: the worker of stream %r ends after its running jobs", stream)

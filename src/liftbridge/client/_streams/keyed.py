@@ -26,14 +26,10 @@ from liftbridge.client.values import (
     wrong_type,
 )
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.keys import MAX_EVENTS, MAX_KEY_BYTES, partition_of_key
+from liftbridge.protocol.keys import MAX_EVENTS, MAX_KEY_BYTES, is_valid_key, partition_of_key
 from liftbridge.util.quantities import INT64_MAX
 
 _MAX_LIMIT = 2**32 - 1  # of one request
-
-
-def is_valid_key(key: object) -> bool:
-    return isinstance(key, bytes) and 0 < len(key) <= MAX_KEY_BYTES
 
 
 def check_key(key: bytes) -> None:

@@ -27,11 +27,11 @@ import anyio.lowlevel
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._subscribe.responses import Response
-from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec
+from liftbridge.client._subscribe.subscription import Subscription, SubscriptionSpec
 from liftbridge.client._util.background import ScopedTask, protected
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError, PartitionReadonlyError
 from liftbridge.client.options import Options
-from liftbridge.client.values import Gap, Progress, StreamInfo
+from liftbridge.client.values import Gap, OnGap, Progress, StreamInfo
 from liftbridge.util.wakeup import Wakeup
 
 

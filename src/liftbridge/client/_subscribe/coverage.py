@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Collection, Iterable, Iterator
-from dataclasses import asdict, replace
+from collections.abc import Collection, Iterator
+from dataclasses import replace
 from datetime import datetime
 
 import anyio
@@ -33,8 +33,8 @@ from liftbridge.protocol.coverage import (
     ReplacedMessages,
     TimeMark,
     UncoveredPeriod,
-    describe_uncovered,
     find_uncovered,
+    log_uncovered,
 )
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.names import CLUSTER_SERVICE
@@ -57,12 +57,6 @@ def period_between(older: object, newer: object) -> Period:
 def offsets_between(older: object, newer: object) -> range:
     """Return the offsets between two positions. A position that is not an offset leaves its end open."""
     return range(older if isinstance(older, int) else 0, newer + 1 if isinstance(newer, int) else LATEST)
-
-
-def log_uncovered(periods: Iterable[UncoveredPeriod]) -> None:
-    """Log warnings whose records also have the periods as dictionaries, in the attribute `uncovered`."""
-    for text, described in describe_uncovered(periods):
-        logger.warning("%s", text, extra={"uncovered": list(map(asdict, described))})
 
 
 async def report_uncovered(

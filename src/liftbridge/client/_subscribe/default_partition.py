@@ -10,9 +10,9 @@ from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscription
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._subscribe.responses import Response
-from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec
+from liftbridge.client._subscribe.subscription import Subscription, SubscriptionSpec
 from liftbridge.client.options import Options
-from liftbridge.client.values import StreamInfo
+from liftbridge.client.values import OnGap, StreamInfo
 
 logger = logging.getLogger("liftbridge.client")
 

@@ -68,6 +68,7 @@ from liftbridge.client.options import Options
 from liftbridge.client.values import (
     Gap,
     Message,
+    OnGap,
     PartitionInfo,
     Progress,
     StartPosition,
@@ -95,9 +96,6 @@ END_REASONS = (Reason.STOP_REACHED, Reason.END_OF_READONLY, Reason.EMPTY_RANGE)
 REPORT_GAPS = {GAPS_HEADER: "1"}
 
 logger = logging.getLogger("liftbridge.client")
-
-OnGap = Callable[[Gap], None]
-"""A callback for messages that were removed before they were read."""
 
 
 @dataclass(frozen=True)

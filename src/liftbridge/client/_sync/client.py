@@ -590,13 +590,3 @@ def _connecting(
 
 
 connect = _connecting(client.connect)
-
-
-def run_with(
-    connected: Client,
-    function: Callable[Concatenate[client.Client, P], Coroutine[Any, Any, T]],
-    *args: P.args,
-    **kwargs: P.kwargs,
-) -> T:
-    """Run a coroutine function in a synchronous client's thread, passing it the underlying async client."""
-    return connected._loop.run(function, connected._original, *args, **kwargs)

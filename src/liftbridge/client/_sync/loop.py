@@ -32,9 +32,9 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
 
-from liftbridge.client._sync.stopping import raise_if_stopped
 from liftbridge.client._tracing.tracing import in_callers_trace
 from liftbridge.client.errors import ClientClosedError
+from liftbridge.util.thread_stopping import raise_if_stopped
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -20,12 +20,12 @@ from liftbridge.client._queues.fetcher import WorkerJobFetcher
 from liftbridge.client._queues.holdings import JobDelivery
 from liftbridge.client._queues.outcomes import is_shutdown
 from liftbridge.client._queues.runners import NEEDS_ASYNC, ThreadJobRunner
-from liftbridge.client._queues.sigterm import SIGTERM
 from liftbridge.client._queues.supervisor import JobHandlerSupervisor
 from liftbridge.client._sync.loop import BackgroundEventLoop, BlockingContextAdapter
-from liftbridge.client._sync.stopping import stoppable_by
 from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import ClientClosedError
+from liftbridge.util.sigterm import SIGTERM
+from liftbridge.util.thread_stopping import stoppable_by
 
 
 class Job(jobs.JobPropertiesMixin):

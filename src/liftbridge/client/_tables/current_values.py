@@ -13,8 +13,8 @@ from collections.abc import Container, Generator
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._streams.keyed import KeyReader
 from liftbridge.client._subscribe.subscription import Subscription, SubscriptionSpec
-from liftbridge.client._tables.query import TableQuery
-from liftbridge.client._tables.table import MessageChunk
+from liftbridge.client.arrow.query import TableQuery
+from liftbridge.client.arrow.table import MessageChunk
 from liftbridge.client.options import Options
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame

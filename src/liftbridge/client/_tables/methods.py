@@ -9,11 +9,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from liftbridge.client._connections.routing import RpcRouter
-    from liftbridge.client._subscribe.subscription import OnGap
-    from liftbridge.client._tables.query import TableStart
-    from liftbridge.client._tables.table import Table
+    from liftbridge.client.arrow.query import TableStart
+    from liftbridge.client.arrow.table import Table
     from liftbridge.client.options import Options
-    from liftbridge.client.values import StopPosition
+    from liftbridge.client.values import OnGap, StopPosition
 
 _NON_QUERY_ARGUMENTS = ("self", "resume", "source")
 
@@ -76,8 +75,8 @@ class ClientTableMixin:
             ModuleNotFoundError: Only liftbridge-client is installed, not the full package.
         """
         arguments = {name: given for name, given in locals().items() if name not in _NON_QUERY_ARGUMENTS}
-        from liftbridge.client._tables.query import TableQuery
         from liftbridge.client._tables.server import table_of_servers
+        from liftbridge.client.arrow.query import TableQuery
 
         if source is not None:
             from importlib.metadata import entry_points

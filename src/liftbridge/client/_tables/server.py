@@ -40,10 +40,10 @@ from liftbridge.client._subscribe.subscription import (
     may_resubscribe,
 )
 from liftbridge.client._sync.loop import BackgroundEventLoop, BlockingContextAdapter
-from liftbridge.client._tables.compiled import PartitionScanCursor
 from liftbridge.client._tables.current_values import CurrentValuesSource
-from liftbridge.client._tables.query import TableQuery
-from liftbridge.client._tables.table import BATCH_SECONDS, MessageChunk, SourceItem, Table, TableError
+from liftbridge.client.arrow.compiled import PartitionScanCursor
+from liftbridge.client.arrow.query import TableQuery
+from liftbridge.client.arrow.table import BATCH_SECONDS, MessageChunk, SourceItem, Table, TableError
 from liftbridge.client.errors import (
     DeadlineExceededError,
     InvalidArgumentError,

@@ -1,4 +1,4 @@
-"""Graceful shutdown of all workers on SIGTERM, unless the program handles that signal itself."""
+"""Graceful shutdown of all workers of queues on SIGTERM, unless the program handles that signal itself."""
 
 from __future__ import annotations
 
@@ -8,10 +8,6 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
-
-import anyio
-
-from liftbridge.client._util.background import threadsafe_callback
 
 
 class SigtermHandler:
@@ -57,14 +53,17 @@ class SigtermHandler:
             with suppress(RuntimeError):  # the waiter's event loop has just closed
                 wake()
 
-    async def wait(self) -> None:
-        """Wait for the signal."""
-        woken = anyio.Event()
-        wake = threadsafe_callback(woken.set)
+    @contextmanager
+    def waking(self, wake: Callable[[], object]) -> Iterator[None]:
+        """Call `wake` when the signal arrives during a block, or at once if it has arrived.
+
+        It may be called several times, in a signal handler or in another thread.
+        """
         self._wakers.append(wake)
         try:
-            if not self.received:
-                await woken.wait()
+            if self.received:
+                wake()
+            yield
         finally:
             self._wakers.remove(wake)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 
-from liftbridge.client._tables.columns import MAX_DEPTH, TableColumnSpec, is_name, struct
+from liftbridge.client.arrow.columns import MAX_DEPTH, TableColumnSpec, is_name, struct
 
 MAX_FIELDS = 1000
 """An object with more distinct field names than this is treated as a map, and stays JSON text."""

@@ -7,10 +7,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, TypeVar
 
-from liftbridge.client._subscribe.subscription import OnGap
-from liftbridge.client._tables.columns import TableColumnSpec, of_schema
+from liftbridge.client.arrow.columns import TableColumnSpec, of_schema
 from liftbridge.client.errors import NotFoundError, Reason
-from liftbridge.client.values import StopPosition, Timestamp, nanoseconds_of
+from liftbridge.client.values import OnGap, StopPosition, Timestamp, nanoseconds_of
 from liftbridge.protocol.coverage import EARLIEST, LATEST, Period
 from liftbridge.protocol.filters import SubscriptionFilter
 

@@ -2,7 +2,7 @@
 
 A table holds no rows. Each reader gets a scan, which takes gRPC messages from a source and has
 `_table.pyx` convert them to column batches, in the thread that requests the next batch. The sources are
-in `server.py`, `current_values.py` and `liftbridge.tables`.
+in `client/_tables` and `liftbridge.tables`.
 
 Invariants:
 - A scan reads nothing until its first batch is requested. DuckDB opens several scans just for their schema.
@@ -24,15 +24,14 @@ from contextlib import closing
 from functools import lru_cache
 from typing import NamedTuple, Protocol, TypeAlias
 
-from liftbridge.client._subscribe.coverage import log_uncovered
-from liftbridge.client._tables.columns import TableColumnSpec, columns_of, has_unknown_types
-from liftbridge.client._tables.compiled import ArrowBatchBuilder, FilterRules, close_streams, stream_capsule
-from liftbridge.client._tables.inference import JsonTypeInferrer
-from liftbridge.client._tables.misfits import ColumnTypeMismatch, misfits_of, python_advice
-from liftbridge.client._tables.query import TableQuery
+from liftbridge.client.arrow.columns import TableColumnSpec, columns_of, has_unknown_types
+from liftbridge.client.arrow.compiled import ArrowBatchBuilder, FilterRules, close_streams, stream_capsule
+from liftbridge.client.arrow.inference import JsonTypeInferrer
+from liftbridge.client.arrow.misfits import ColumnTypeMismatch, misfits_of, python_advice
+from liftbridge.client.arrow.query import TableQuery
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.values import Gap
-from liftbridge.protocol.coverage import UncoveredPeriod
+from liftbridge.protocol.coverage import UncoveredPeriod, log_uncovered
 
 SAMPLE_ROWS = 1000
 BATCH_BYTES = 8 << 20

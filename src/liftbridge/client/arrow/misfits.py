@@ -6,8 +6,8 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from liftbridge.client._tables.columns import RAW_VALUE, TableColumnSpec, schema_of
-from liftbridge.client._tables.compiled import ArrowBatchBuilder
+from liftbridge.client.arrow.columns import RAW_VALUE, TableColumnSpec, schema_of
+from liftbridge.client.arrow.compiled import ArrowBatchBuilder
 
 NO_OBJECT = "(no JSON object)"
 OTHER_FIELDS = "(other fields)"
