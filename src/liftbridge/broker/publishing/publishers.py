@@ -21,7 +21,6 @@ import trio
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import PeerRequest
-from liftbridge.broker.subscriptions.registry import address_of, agent_of
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.native._wire import PublisherCounter, PublisherTable
