@@ -8,7 +8,7 @@ reads every ack. Where a fix has added several guards against one fault, the bug
 from planted_bug import Bug, Edit
 
 _CLEANER = "broker/partitions/maintenance/cleaner.py"
-_FITNESS = "broker/cluster/fitness.py"
+_FITNESS = "broker/cluster/health/monitor.py"
 _SILENCE_TESTS = "tests/client/connections/test_client_silence.py"
 _SUBJECT_TESTS = "tests/virtual/test_virtual_shared_subjects.py"
 _DISK_TESTS = "tests/virtual/test_virtual_disk_faults.py"

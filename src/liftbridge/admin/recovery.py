@@ -22,7 +22,7 @@ from pathlib import Path
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.logs.files import segment_files
 from liftbridge.admin.logs.stored_consumers import StoredConsumerState
-from liftbridge.broker.cluster.former_members import REPLACED_FILE
+from liftbridge.broker.cluster.safeguards.former_members import REPLACED_FILE
 from liftbridge.broker.datadir.boot_marker import power_may_be_lost
 from liftbridge.broker.datadir.format_version import store_format_version
 from liftbridge.broker.datadir.identity import (

@@ -30,8 +30,8 @@ from liftbridge.broker.api.service import ApiService
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.cluster.failover import FailoverService
-from liftbridge.broker.cluster.fitness import FitnessService
-from liftbridge.broker.cluster.health import ClusterHealthService
+from liftbridge.broker.cluster.health.down_servers import PeerWatchService
+from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.keys import DEFAULT_DATA_ROOT
@@ -53,9 +53,9 @@ from liftbridge.util.containment import retrying
 SERVICES = (
     ConnectionService,
     ClusterService,
-    ClusterHealthService,
+    PeerWatchService,
     StorageService,
-    FitnessService,
+    HealthService,
     FailoverService,
     ReplicationService,
     PartitionService,

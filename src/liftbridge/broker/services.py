@@ -96,7 +96,7 @@ class BaseServerService:
         return ""
 
     def unfitness(self) -> Iterable[ServerProblem]:
-        """Return why clients should use another server. Only `cluster/fitness.py` overrides this."""
+        """Return why clients should use another server. Only `cluster/health/monitor.py` overrides this."""
         return ()
 
     def problems(self) -> Iterable[ServerProblem]:

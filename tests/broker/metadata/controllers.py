@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 from journals import CLUSTER
 
-from liftbridge.broker.cluster.membership import RaftMembershipManager
+from liftbridge.broker.cluster.members.membership import RaftMembershipManager
 from liftbridge.broker.cluster.registration import BrokerRegistrationTask
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.metadata.controller import MetadataController

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from liftbridge.broker.cluster.clock_skew import CLOCK
+from liftbridge.broker.cluster.health.clock_skew import CLOCK
 from liftbridge.broker.cluster.stop_wait import STOPS
 from liftbridge.broker.requests import PeerRequest
 

@@ -20,7 +20,7 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.api.publish_servicer import PublishServicer
-from liftbridge.broker.cluster.fitness import FitnessService
+from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cursors.store import CursorStore
 from liftbridge.broker.forwarding import LEADER_OF
@@ -120,7 +120,7 @@ class ApiServicer(PublishServicer):
         self._erasures = services[PartitionService].erasure_guard
         self._quotas = services[QuotaService]
         self._tasks = tasks
-        self._fitness = services[FitnessService]
+        self._fitness = services[HealthService]
         self._cursors = cursors
         self._groups = groups
         self._heartbeats = GroupHeartbeatHandler(self._controller, groups, group_starts, tasks)

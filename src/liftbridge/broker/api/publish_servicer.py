@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary
 import trio
 
 from liftbridge.broker.authz.access import AccessControlService
-from liftbridge.broker.cluster.fitness import FitnessService
+from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.ack_inboxes import AckInboxValidator
@@ -139,7 +139,7 @@ class PublishServicer(api_grpc.APIServicer):
         self._publisher = partitions.publisher
         self._supervisor = services[PublishService].supervisor
         self._retentions = partitions.retentions
-        self._fitness = services[FitnessService]
+        self._fitness = services[HealthService]
         self._waiter = PublishWaiter(services)
         self._authorizer = services[AccessControlService].authorizer
         self._quotas = services[QuotaService]

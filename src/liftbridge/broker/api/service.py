@@ -22,7 +22,7 @@ from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.authorizer import identity_of
-from liftbridge.broker.cluster.fitness import FitnessService
+from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster.shutdown import transfer_leaderships
 from liftbridge.broker.connections.service import ConnectionService
@@ -226,7 +226,7 @@ class ApiService(BaseServerService):
         self._forwarder.go_subscriptions.before_leaving()
         if self._queues is not None:
             await self._queues.stop()
-        with self._services[FitnessService].until_cut_off:
+        with self._services[HealthService].until_cut_off:
             await transfer_leaderships(
                 self._cluster_service.cluster,
                 self._partitions.transfer.transfer_all,

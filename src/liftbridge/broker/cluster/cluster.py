@@ -17,26 +17,26 @@ import trio
 
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.discovery import ServerAnnouncement, ServerDiscovery
-from liftbridge.broker.cluster.duplicate_ids import DuplicateIdDetector
-from liftbridge.broker.cluster.former_members import FormerMemberGuard
-from liftbridge.broker.cluster.known_servers import ServerAddressBook
-from liftbridge.broker.cluster.lost_replicas import finish_loss_report, lost_replicas
-from liftbridge.broker.cluster.membership import RaftMembershipManager
-from liftbridge.broker.cluster.membership_rules import PromoteLearnerAction, membership_changes
-from liftbridge.broker.cluster.namespace_conflicts import NamespaceConflictDetector
-from liftbridge.broker.cluster.reassignment import ReplicaReassigner, replication_factors
-from liftbridge.broker.cluster.registration import BrokerRegistrationTask
-from liftbridge.broker.cluster.rejoining import RejoinState
-from liftbridge.broker.cluster.removal import RemovalWatcher
-from liftbridge.broker.cluster.revision_exchange import REVISION, DataDirRevisionBroadcaster
-from liftbridge.broker.cluster.session_state import SessionEvent
-from liftbridge.broker.cluster.sessions import (
+from liftbridge.broker.cluster.health.sessions import (
     FORCE,
     HEARTBEAT,
     BrokerSessionManager,
     LocalPartitionCallbacks,
     Positions,
 )
+from liftbridge.broker.cluster.known_servers import ServerAddressBook
+from liftbridge.broker.cluster.members.membership import RaftMembershipManager
+from liftbridge.broker.cluster.members.membership_rules import PromoteLearnerAction, membership_changes
+from liftbridge.broker.cluster.members.reassignment import ReplicaReassigner, replication_factors
+from liftbridge.broker.cluster.members.rejoining import RejoinState
+from liftbridge.broker.cluster.members.removal import RemovalWatcher
+from liftbridge.broker.cluster.registration import BrokerRegistrationTask
+from liftbridge.broker.cluster.safeguards.duplicate_ids import DuplicateIdDetector
+from liftbridge.broker.cluster.safeguards.former_members import FormerMemberGuard
+from liftbridge.broker.cluster.safeguards.lost_replicas import finish_loss_report, lost_replicas
+from liftbridge.broker.cluster.safeguards.namespace_conflicts import NamespaceConflictDetector
+from liftbridge.broker.cluster.safeguards.revision_exchange import REVISION, DataDirRevisionBroadcaster
+from liftbridge.broker.cluster.session_state import SessionEvent
 from liftbridge.broker.cluster.startup import ClusterStartup
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.connections.service import ConnectionService

@@ -33,7 +33,7 @@ from dataclasses import asdict
 
 import trio
 
-from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
+from liftbridge.broker.cluster.health.monitor import POLL_INTERVAL, HealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster.session_state import SessionEvent
 from liftbridge.broker.cluster.verdicts import GRACE_POLLS, Condition, judge
@@ -70,7 +70,7 @@ class FailoverService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._services = services
-        self._fitness = services[FitnessService]
+        self._fitness = services[HealthService]
         self._cluster = services[ClusterService].cluster
         self._controller = services[ClusterService].controller
         self._proof = CoalescedCall(self._fitness.prove)

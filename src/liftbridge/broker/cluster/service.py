@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from functools import partial
 
 from liftbridge.broker.cluster.cluster import ClusterMember
-from liftbridge.broker.cluster.nats_paths import NatsRouteMonitor
+from liftbridge.broker.cluster.health.nats_paths import NatsRouteMonitor
+from liftbridge.broker.cluster.health.sessions import LocalPartitionCallbacks
 from liftbridge.broker.cluster.nats_spread import NatsSpreader
-from liftbridge.broker.cluster.sessions import LocalPartitionCallbacks
 from liftbridge.broker.cluster.stop_wait import SafeShutdownWaiter
 from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.connections.service import ConnectionService

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import trio
 
 from liftbridge.broker.cluster.cluster import ClusterMember
-from liftbridge.broker.cluster.membership_rules import controller_candidates
+from liftbridge.broker.cluster.members.membership_rules import controller_candidates
 from liftbridge.broker.cluster.session_state import SessionEvent
 from liftbridge.core.metadata.model import StreamRecord
 

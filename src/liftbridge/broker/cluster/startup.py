@@ -19,11 +19,11 @@ import trio
 
 from liftbridge.broker.cluster.bootstrap import ClusterSearchStatus, find_cluster
 from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, ServerDiscovery
-from liftbridge.broker.cluster.former_members import FormerMemberGuard
 from liftbridge.broker.cluster.known_servers import ServerAddressBook
-from liftbridge.broker.cluster.metadata_replacement import replace_metadata
-from liftbridge.broker.cluster.old_copy import replace_old_copy
-from liftbridge.broker.cluster.rejoining import RejoinState
+from liftbridge.broker.cluster.members.rejoining import RejoinState
+from liftbridge.broker.cluster.safeguards.former_members import FormerMemberGuard
+from liftbridge.broker.cluster.safeguards.metadata_replacement import replace_metadata
+from liftbridge.broker.cluster.safeguards.old_copy import replace_old_copy
 from liftbridge.broker.cluster.seeding import SeedElectionRunner
 from liftbridge.broker.config.partition_settings import stored_defaults
 from liftbridge.broker.connections.service import ConnectionService

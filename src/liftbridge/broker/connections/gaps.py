@@ -3,7 +3,7 @@
 NATS delivers at most once: it buffers nothing for a lost connection, and it disconnects slow consumers. Only
 publishers that wait for acks notice such a loss, so the server has to report it.
 
-Tests: tests/virtual/test_virtual_gaps.py, tests/broker/cluster/test_nats_paths.py.
+Tests: tests/virtual/test_virtual_gaps.py, tests/broker/cluster/health/test_nats_paths.py.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ configuration can enable it later, but can neither disable it nor change its par
 the partition of each cursor.
 
 The first server of a cluster creates the streams with a single replica. They gain replicas as other servers
-join (`cluster/reassignment.py`), so that cursors survive the loss of any one server.
+join (`cluster/members/reassignment.py`), so that cursors survive the loss of any one server.
 
 Tests: tests/virtual/test_virtual_broker_removal.py.
 """
@@ -19,7 +19,7 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.cluster.reassignment import replication_factors
+from liftbridge.broker.cluster.members.reassignment import replication_factors
 from liftbridge.broker.config import CursorsConfig, ServerConfig
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter

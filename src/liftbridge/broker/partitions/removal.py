@@ -21,7 +21,7 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.cluster.reassignment import DEPARTURES
+from liftbridge.broker.cluster.members.reassignment import DEPARTURES
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager

@@ -19,10 +19,10 @@ import trio
 
 from liftbridge._log import LATENCY_BOUNDS
 from liftbridge.broker.cluster.failover import FailoverService
-from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
-from liftbridge.broker.cluster.health import ClusterHealthService
+from liftbridge.broker.cluster.health.down_servers import PeerWatchService
+from liftbridge.broker.cluster.health.monitor import POLL_INTERVAL, HealthService
+from liftbridge.broker.cluster.health.sessions import LocalPartitionCallbacks
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.cluster.sessions import LocalPartitionCallbacks
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partition_health import PartitionProblemCause
@@ -92,7 +92,7 @@ class PartitionService(BaseServerService):
         cleaner_rate = DiskBandwidthThrottle(config.streams.cleaner_max_rate)
         self.eraser = LogEraser(cleaner_rate, controller.wait_current)
         self._controller = controller
-        self._clocks = services[ClusterHealthService].clocks
+        self._clocks = services[PeerWatchService].clocks
         self.cleaner = LogCleaner(
             workers=config.streams.cleaner_workers,
             compactions=config.streams.compact_max_goroutines,
@@ -111,7 +111,7 @@ class PartitionService(BaseServerService):
             connections.publishes, config.clustering.namespace, services.read_cycle
         )
         self.retentions = self.publisher.routes.retentions = RetentionMaxAgeCache(config, controller)
-        self._fitness = services[FitnessService]
+        self._fitness = services[HealthService]
         self._cluster = cluster
         self.confirmer = LeaderConfirmer(controller, cluster.timeouts.session)
         self._standbys = StandbyCoordinator(

@@ -17,7 +17,7 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.cluster.fitness import FitnessService
+from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partitions.service import PartitionService
@@ -61,7 +61,7 @@ class LaneSupervisor(LaneSupervisorBase):
         self._own = controller.broker
         self._state = controller.state
         self._timeouts = cluster.timeouts
-        self._fitness = services[FitnessService]
+        self._fitness = services[HealthService]
         self._flusher = NatsFlusher(services)
         self._replicas = services[PartitionService].replicas
         self._publisher = services[PartitionService].publisher

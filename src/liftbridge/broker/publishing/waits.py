@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 import trio
 
-from liftbridge.broker.cluster.fitness import FitnessService
+from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.service import PublishService
@@ -89,7 +89,7 @@ class PublishWaiter:
         self._partitions = services[PartitionService]
         self._publishing = services[PublishService]
         self._controller = services[ClusterService].controller
-        self._fitness = services[FitnessService]
+        self._fitness = services[HealthService]
 
     async def wait(self, call: TaskCall, connection: object) -> None:
         """Wait until the blocked request can be submitted again. Raises MetadataError if it has to fail."""

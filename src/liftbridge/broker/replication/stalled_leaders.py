@@ -1,12 +1,12 @@
 """Detects stalled leaders: their brokers are alive, but they do not respond to their followers.
 
-A server detects its own failures (`cluster/fitness.py`), but not a broken path between two others. A single
+A server detects its own failures (`cluster/health/`), but not a broken path between two others. A single
 follower may be wrong, so it only reports what it observes, and the controller counts the reports.
 
 One task checks all leaders that this broker follows. If a leader does not answer the start of a session
 within `clustering.replica.fetch.timeout`, the follower starts another one. If the leader does not respond
 for `clustering.replica.max.leader.timeout`, each heartbeat of this broker reports it
-(`broker/cluster/sessions.py`), until it recovers or another leader is elected.
+(`broker/cluster/health/sessions.py`), until it recovers or another leader is elected.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 The controller is the Raft leader. It receives the heartbeats of the brokers, and proposes operations based on
 them and on the state. Nothing here changes the state. Operations are agreed on, checked and applied like any
 others, so a decision that is outdated by then is refused. All functions are pure: times go in, and operations
-come out. The caller (`broker/cluster/sessions.py`) passes each heartbeat to `record_heartbeat`, and repeats:
+come out. The caller (`broker/cluster/health/sessions.py`) passes each heartbeat to `record_heartbeat`, and
+repeats:
 
     for operation in decisions.poll(now):
         propose(operation)

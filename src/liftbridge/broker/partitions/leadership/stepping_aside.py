@@ -13,7 +13,7 @@ from __future__ import annotations
 import trio
 
 from liftbridge.broker.cluster.failover import FailoverService
-from liftbridge.broker.cluster.fitness import POLL_INTERVAL
+from liftbridge.broker.cluster.health.monitor import POLL_INTERVAL
 from liftbridge.broker.partitions.leadership.leadership_transfer import LeadershipTransfer
 from liftbridge.broker.replication.handover import Handover
 

@@ -13,7 +13,7 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.cluster.clock_skew import ClockSkewMonitor
+from liftbridge.broker.cluster.health.clock_skew import ClockSkewMonitor
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.maintenance.key_expiry import announced_until
 from liftbridge.broker.partitions.reading.availability import wait_committed

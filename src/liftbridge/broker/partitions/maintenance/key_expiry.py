@@ -23,7 +23,7 @@ from functools import partial
 import trio
 
 from liftbridge._log import KEYED_BATCH_BYTES, KeyTable
-from liftbridge.broker.cluster.clock_skew import ClockSkewMonitor
+from liftbridge.broker.cluster.health.clock_skew import ClockSkewMonitor
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.reading.scans import FilteredScan
 from liftbridge.broker.partitions.reading.subscriptions import read_batch

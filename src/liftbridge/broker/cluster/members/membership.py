@@ -13,7 +13,7 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.cluster.membership_rules import (
+from liftbridge.broker.cluster.members.membership_rules import (
     AddLearnerAction,
     DemoteVoterAction,
     MembershipChange,

@@ -16,10 +16,10 @@ from collections.abc import Callable
 import trio
 
 from liftbridge.broker.cluster.bootstrap import MembershipRefusedError
-from liftbridge.broker.cluster.former_members import FormerMemberGuard
-from liftbridge.broker.cluster.membership import MEMBERSHIP_POLL_INTERVAL
+from liftbridge.broker.cluster.members.membership import MEMBERSHIP_POLL_INTERVAL
+from liftbridge.broker.cluster.members.rejoining import RejoinState
 from liftbridge.broker.cluster.registration import BrokerRegistrationTask
-from liftbridge.broker.cluster.rejoining import RejoinState
+from liftbridge.broker.cluster.safeguards.former_members import FormerMemberGuard
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.initial_journal import BootstrapError

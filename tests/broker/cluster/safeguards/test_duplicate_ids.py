@@ -11,8 +11,8 @@ import trio
 from harness import Nats
 from waiting import TIMEOUT, until_async
 
-from liftbridge.broker.cluster import duplicate_ids as module
-from liftbridge.broker.cluster.duplicate_ids import DuplicateIdDetector, DuplicateIdError
+from liftbridge.broker.cluster.safeguards import duplicate_ids as module
+from liftbridge.broker.cluster.safeguards.duplicate_ids import DuplicateIdDetector, DuplicateIdError
 from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
 from liftbridge.net.nats.connection import NatsConnection

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 
 import trio
 
-from liftbridge.broker.cluster.clock_skew import ClockSkewMonitor
+from liftbridge.broker.cluster.health.clock_skew import ClockSkewMonitor
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.brokers import BrokerState
@@ -28,7 +28,7 @@ DOWN_POLLS = 2
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class ClusterHealthService(BaseServerService):
+class PeerWatchService(BaseServerService):
     """The service that polls the state of the other servers, and logs their failures."""
 
     def __init__(self, services: ServiceRegistry) -> None:

@@ -6,7 +6,7 @@ are refilled from the other servers.
 Invariant: metadata is replaced only while the other servers have a controller. Replacing it discards this
 server's Raft identity, so the others must be able to form a majority without it.
 
-Tests: tests/broker/cluster/test_replacement.py, tests/virtual/test_virtual_lost_data.py.
+Tests: tests/broker/cluster/safeguards/test_replacement.py, tests/virtual/test_virtual_lost_data.py.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ import pytest
 import trio
 from routers import Routers
 
-from liftbridge.broker.cluster.clock_skew import ClockSkewMonitor
+from liftbridge.broker.cluster.health.clock_skew import ClockSkewMonitor
 
 
 def servers(ahead: dict[str, float], delay: float = 0) -> dict[str, ClockSkewMonitor]:

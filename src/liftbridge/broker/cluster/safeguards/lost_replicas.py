@@ -13,7 +13,7 @@ import logging
 
 import trio
 
-from liftbridge.broker.cluster.sessions import Positions
+from liftbridge.broker.cluster.health.sessions import Positions
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import refill_known
 from liftbridge.core.metadata.model import PartitionKey

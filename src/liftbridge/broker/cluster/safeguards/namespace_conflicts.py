@@ -15,7 +15,7 @@ import trio
 
 from liftbridge.broker.cluster.bootstrap import FOREIGN_CLUSTER_CHECK_INTERVAL
 from liftbridge.broker.cluster.discovery import ServerAnnouncement, ServerDiscovery
-from liftbridge.broker.cluster.duplicate_ids import DuplicateIdError, duplicate_text
+from liftbridge.broker.cluster.safeguards.duplicate_ids import DuplicateIdError, duplicate_text
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import BootstrapError
 from liftbridge.broker.metadata.raft_node import RaftNode

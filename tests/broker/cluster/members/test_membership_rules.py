@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.broker.cluster.membership_rules import (
+from liftbridge.broker.cluster.members.membership_rules import (
     AddLearnerAction,
     DemoteVoterAction,
     PromoteLearnerAction,

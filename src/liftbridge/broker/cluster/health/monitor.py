@@ -54,7 +54,7 @@ LONG_OUTAGE_SECONDS = 20.0
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class FitnessService(BaseServerService):
+class HealthService(BaseServerService):
     """The service that decides whether this server is fit to serve.
 
     Attributes:

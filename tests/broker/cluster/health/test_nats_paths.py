@@ -11,8 +11,8 @@ from routers import Routers
 from trio.testing import wait_all_tasks_blocked
 from waiting import spin_until
 
-from liftbridge.broker.cluster import nats_paths
-from liftbridge.broker.cluster.nats_paths import NatsRouteMonitor
+from liftbridge.broker.cluster.health import nats_paths
+from liftbridge.broker.cluster.health.nats_paths import NatsRouteMonitor
 from liftbridge.broker.connections.gaps import DeliveryGapTracker
 
 

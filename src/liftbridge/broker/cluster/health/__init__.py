@@ -1,0 +1,6 @@
+"""Observes the health of this server and of the others. `core/metadata/health.py` decides what follows.
+
+- `monitor.py` observes this server's disk, NATS and lease, and reports whether it is ready.
+- `sessions.py` exchanges heartbeats with the controller, which fences brokers that are silent.
+- `down_servers.py`, `clock_skew.py` and `nats_paths.py` report what this server sees of the others.
+"""

@@ -1,0 +1,8 @@
+"""Keeps a server with the wrong identity, or with outdated or damaged files, from harming its cluster.
+
+- `duplicate_ids.py` refuses a second server with the same id, and `namespace_conflicts.py` a second cluster.
+- `former_members.py` stops the servers of a cluster that `liftbridge recover` has replaced.
+- `revision_exchange.py` lets the others recognize an outdated copy of the data directory, which `old_copy.py`
+  then updates. `metadata_replacement.py` replaces damaged metadata.
+- `lost_replicas.py` finds the replicas whose loss the registration has to report.
+"""
