@@ -1,11 +1,9 @@
 """Types of the load generator. `_load.pyx` and `_load_*.pxi` document the classes."""
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, Protocol, type_check_only
 
 from typing_extensions import Buffer
-
-from liftbridge.bench.messages import MessageTemplate
 
 STREAM_ID: Final[int]
 
@@ -14,6 +12,7 @@ class ProtocolError(Exception): ...
 class RefusedError(Exception):
     kind: str
     detail: bytes
+    def __init__(self, message: str, kind: str, detail: bytes) -> None: ...
 
 def process_cpu_ns(pid: int) -> int: ...
 
@@ -135,6 +134,17 @@ class GrpcPublisher(BenchmarkPublisher):
     ) -> None: ...
     @property
     def header_blocks(self) -> list[bytes]: ...
+
+@type_check_only
+class MessageTemplate(Protocol):
+    """`MessageTemplate` in bench/messages.py."""
+
+    @property
+    def data(self) -> bytes: ...
+    @property
+    def stamp_at(self) -> int: ...
+    @property
+    def key_at(self) -> int: ...
 
 class GrpcBatchPublisher(GrpcPublisher):
     def __init__(

@@ -30,6 +30,9 @@ cdef class BatchResponseParser(AckResponseParser):
         return error
 
 
+ctypedef object MessageTemplate
+
+
 cdef struct BatchEntry:
     const uint8_t* data
     size_t size
@@ -69,6 +72,7 @@ cdef class GrpcBatchPublisher(GrpcPublisher):
         **other,
     ):
         cdef bytes data
+        cdef MessageTemplate entry
         if batch < 1 or not keys or not entries or head_size < PREFIX:
             raise ValueError("a batch needs a head, a message and a key")
         self.encoded = [entry.data for entry in entries]

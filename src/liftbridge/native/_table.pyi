@@ -1,13 +1,16 @@
 """Types of the C core for tables. `_table.pyx` documents the functions."""
 
 from collections.abc import Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, type_check_only
 
 from typing_extensions import Buffer
 
 _Message = TypeVar("_Message")
 
-class _ColumnSpec(Protocol):
+@type_check_only
+class ColumnSpec(Protocol):
+    """`TableColumnSpec` in client/arrow/columns.py."""
+
     @property
     def kind(self) -> str: ...
     @property
@@ -17,7 +20,7 @@ class _ColumnSpec(Protocol):
     @property
     def field(self) -> str: ...
     @property
-    def children(self) -> Sequence[_ColumnSpec]: ...
+    def children(self) -> Sequence[ColumnSpec]: ...
 
 class PartitionScanCursor:
     next_offset: Final[int]
@@ -48,7 +51,7 @@ class ArrowBatchBuilder:
     other_fields: Final[tuple[int, int, int]]
     untyped: Final[tuple[int, int, int]]
     def __init__(
-        self, columns: Sequence[_ColumnSpec], only: FilterRules | None = None, batch_bytes: int = ...
+        self, columns: Sequence[ColumnSpec], only: FilterRules | None = None, batch_bytes: int = ...
     ) -> None: ...
     def __len__(self) -> int: ...
     def set_filter(self, only: FilterRules | None) -> None: ...
@@ -56,12 +59,15 @@ class ArrowBatchBuilder:
     def values(self, frames: Buffer, most: int) -> list[bytes]: ...
     def misfits(self) -> dict[str, tuple[int, int, int]]: ...
 
-class _Scan(Protocol):
+@type_check_only
+class TableScan(Protocol):
+    """`_TableScan` in client/arrow/table.py."""
+
     rows: ArrowBatchBuilder
     def fill(self) -> bool: ...
     def close(self) -> None: ...
 
-def stream_capsule(scan: _Scan) -> object: ...
+def stream_capsule(scan: TableScan) -> object: ...
 def close_streams() -> int: ...
 def decode_records(
     batch: bytes, stream: str, partition: int, plain_type: type[_Message], continued_type: type[_Message]

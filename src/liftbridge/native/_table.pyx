@@ -24,6 +24,10 @@ from libc.string cimport memcmp, memcpy, memset, strdup
 
 include "shared/filter_rules.pxi"
 
+# Python objects, which _table.pyi describes
+ctypedef object ColumnSpec
+ctypedef object TableScan
+
 cdef extern from "native/table/rows.h" nogil:
     ctypedef bint cbool "bool"
 
@@ -145,11 +149,15 @@ cdef object _counted(tally counted):
     return counted.count, counted.partition, counted.offset
 
 
+cdef bint _may_be_nested(ColumnSpec declared) except -1:
+    return declared.source == "field" and declared.kind != "skipped"
+
+
 cdef class ArrowBatchBuilder:
     """A builder of Arrow record batches, which adds one row per message.
 
     Arguments:
-        columns: the `TableColumnSpec` objects of client/arrow/columns.py.
+        columns: a `ColumnSpec` for each column.
         only: the filter for messages; None lets all pass.
         batch_bytes: the approximate size at which a record batch is full.
     """
@@ -192,18 +200,19 @@ cdef class ArrowBatchBuilder:
         c.children = <column*>_zeros(children, sizeof(column))
         c.child_count = children
 
-    cdef _declare(self, column* c, declared):
+    cdef _declare(self, column* c, ColumnSpec declared):
         cdef column* entries
+        cdef str field = declared.field
         kind = declared.kind
         children = tuple(declared.children)
         c.source, kinds = _SOURCES[declared.source]
         if (
             kind not in kinds
             or (kind != "struct" and len(children) != (kind == "list"))
-            or any([child.source != "field" or child.kind == "skipped" for child in children])
+            or not all([_may_be_nested(<ColumnSpec> child) for child in children])
         ):
             raise ValueError(f"column {declared.name!r} cannot show {declared.source} as {kind}")
-        c.field = self._keep(declared.field.encode())
+        c.field = self._keep(field.encode())
         self._prepare(c, declared.name, _KINDS[kind], len(children) + (kind == "map"), True)
         for i in range(len(children)):
             self._declare(&c.children[i], children[i])

@@ -54,6 +54,7 @@ cdef class FilterRules:
     cdef readonly size_t comparisons  # the number of wildcard subjects and headers to check per message
 
     def __cinit__(self, subjects=(), keys=(), headers=()):
+        cdef bytes subject, pattern
         plain = []
         patterns = []
         for subject in subjects:

@@ -42,15 +42,15 @@ def close_streams():
 
 
 cdef int _describe(stream_state* state, ArrowSchema* out) noexcept with gil:
-    cdef ArrowBatchBuilder rows = (<object>state.scan).rows
+    cdef ArrowBatchBuilder rows = (<TableScan>state.scan).rows
     return 0 if column_export_schema(&rows.table.root, out) else ENOMEM
 
 
 cdef int _fill(stream_state* state, ArrowArray* out) noexcept with gil:
     cdef ArrowBatchBuilder rows
     try:
-        if (<object>state.scan).fill():
-            rows = (<object>state.scan).rows
+        if (<TableScan>state.scan).fill():
+            rows = (<TableScan>state.scan).rows
             rows.export(out)
         return 0
     except KeyboardInterrupt:
@@ -66,7 +66,7 @@ cdef int _fill(stream_state* state, ArrowArray* out) noexcept with gil:
 
 cdef void _end(stream_state* state, bint interrupted) noexcept:
     """Close the scan. Arrow readers cannot propagate exceptions, so Ctrl-C is raised after the reader returns."""
-    scan = <object>state.scan
+    cdef TableScan scan = <TableScan>state.scan
     Py_XDECREF(state.scan)
     state.scan = NULL
     try:
@@ -135,7 +135,7 @@ cdef void _free_stream(object capsule) noexcept:
     free(stream)
 
 
-def stream_capsule(scan):
+def stream_capsule(TableScan scan):
     """Return a PyCapsule with an ArrowArrayStream that reads a scan.
 
     `scan.fill()` adds the next batch to `scan.rows`, and returns False at the end. `scan.close()` is called
