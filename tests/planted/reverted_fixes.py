@@ -40,7 +40,7 @@ REVERTED_FIXES = (
                 "return getattr(self._controller.state.brokers.get(self.broker), 'epoch', 0)",
             ),
             Edit(
-                "broker/partitions/replicas.py",
+                "broker/partitions/replica/candidacy.py",
                 "replicator.broker_epoch != 0",
                 "replicator._broker_epoch() != 0",
             ),
@@ -94,7 +94,7 @@ REVERTED_FIXES = (
         "cut-off-server-keeps-subscriptions",
         [
             Edit(
-                "broker/partitions/service.py",
+                "broker/partitions/leadership/cut_off.py",
                 "if not (is_unfit or unlinked or has_marked):",
                 "if True:",
             )

@@ -154,7 +154,7 @@ async def test_new_stream_is_known_on_every_nats_server_when_it_has_been_created
 async def test_new_leader_that_has_just_moved_reports_no_gap_if_its_listener_leaves(cluster):
     def state_of_successor():
         with cluster.inside(FOLLOWER) as services:
-            intakes = services[PartitionService].replicas.standbys.intakes.watched
+            intakes = services[PartitionService].intakes.watched
             return [(each.state, each.standby.state.is_complete) for each in intakes]
 
     plain = await flowing(cluster)

@@ -42,6 +42,8 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.lifecycle import ServerPhase, ServerPhaseTracker
 from liftbridge.broker.mirrors.service import MirrorService
+from liftbridge.broker.partitions.leadership.service import LeadershipService
+from liftbridge.broker.partitions.maintenance.service import MaintenanceService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.service import PublishService
 from liftbridge.broker.quotas.service import QuotaService
@@ -59,6 +61,8 @@ SERVICES = (
     FailoverService,
     ReplicationService,
     PartitionService,
+    MaintenanceService,
+    LeadershipService,
     PublishService,
     MirrorService,
     QuotaService,

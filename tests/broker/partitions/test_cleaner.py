@@ -125,10 +125,15 @@ def new_cleaner(**changes):
     return LogCleaner(**usual | {"wait_current": always_current, "clock": lambda: NOW} | changes)
 
 
+async def run_cleaner(cleaner, advance=lambda *_: trio.lowlevel.checkpoint(), *, task_status):
+    """Run a cleaner that has no paused partitions, and calls `advance` after each compaction on a leader."""
+    await cleaner.run(None, SimpleNamespace(advance=advance), task_status)
+
+
 @pytest.fixture
 async def cleaner(nursery):
     cleaner = new_cleaner()
-    await nursery.start(cleaner.run)
+    await nursery.start(run_cleaner, cleaner)
     return cleaner
 
 
@@ -298,7 +303,7 @@ async def test_stop_waits_for_running_jobs(clock, nursery, open_log):
     ended = trio.Event()
 
     async def run(task_status=trio.TASK_STATUS_IGNORED):
-        await cleaner.run(task_status)
+        await run_cleaner(cleaner, task_status=task_status)
         ended.set()
 
     await nursery.start(run)
@@ -402,7 +407,7 @@ def stuck():
 
 async def started(nursery, throttle, **limits):
     cleaner = new_cleaner(throttle=throttle, **limits)
-    await nursery.start(cleaner.run)
+    await nursery.start(run_cleaner, cleaner)
     return cleaner
 
 
@@ -503,7 +508,7 @@ async def test_stop_ends_waiting_compactions(clock, nursery, open_log, stuck):
 async def test_settings_apply_only_once_the_metadata_is_current(clock, nursery, open_log, outdated):
     current = trio.Event()
     cleaner = new_cleaner(wait_current=current.wait)
-    await nursery.start(cleaner.run)
+    await nursery.start(run_cleaner, cleaner)
     partition = Cleaned(open_log(**outdated))
     size = partition.log.size_bytes
     cleaner.add(partition)
@@ -518,8 +523,8 @@ async def test_settings_apply_only_once_the_metadata_is_current(clock, nursery, 
 
 
 async def test_waiting_for_other_replicas_occupies_no_worker(clock, nursery, open_log):
-    cleaner = new_cleaner(compactions=1, compacted=lambda *_: trio.sleep_forever())
-    await nursery.start(cleaner.run)
+    cleaner = new_cleaner(compactions=1)
+    await nursery.start(run_cleaner, cleaner, lambda *_: trio.sleep_forever())
     partitions = [Cleaned(open_log(compact=True)) for _ in range(3)]
     for partition in partitions:
         cleaner.add(partition)

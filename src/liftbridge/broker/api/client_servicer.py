@@ -297,7 +297,7 @@ class ApiServicer(PublishServicer):
         partition = self._find(input_message.stream, input_message.partition)
         keeps_paused = input_message.keepPaused and replicates_paused(self._controller.state.brokers.values())
         reads_paused = keeps_paused and partition.metadata.paused
-        async with self._replicas.reading_paused(partition) if reads_paused else nullcontext():
+        async with self._replicas.runner.reading_paused(partition) if reads_paused else nullcontext():
             if input_message.resume and not reads_paused:
                 await self._resume_to_read(input_message.stream, input_message.partition)
             partition = self._find(input_message.stream, input_message.partition)

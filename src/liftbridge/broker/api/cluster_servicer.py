@@ -18,6 +18,7 @@ from liftbridge.broker.erasure.handler import EraseHandler
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.groups.admin import GroupAdmin
 from liftbridge.broker.mirrors.service import MirrorService
+from liftbridge.broker.partitions.leadership.service import LeadershipService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.quotas.service import QuotaService
@@ -52,7 +53,9 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self.forwarder = forwarder
         self._data = services.data
         self._controller = services[ClusterService].controller
-        self._admin = ClusterAdmin(services[ClusterService], services[PartitionService])
+        self._admin = ClusterAdmin(
+            services[ClusterService], services[PartitionService], services[LeadershipService]
+        )
         self._upgrade = services[ClusterService].upgrade
         self._quotas = services[QuotaService].publishing
         self._erasing = erasing

@@ -22,6 +22,8 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, metadata_problem
+from liftbridge.broker.partitions.leadership.service import LeadershipService
+from liftbridge.broker.partitions.maintenance.service import MaintenanceService
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
@@ -82,8 +84,10 @@ class ClusterHealthCollector:
         self._requests = self._cluster.requests
         self._confirmer = services[PartitionService].confirmer
         self._replicas = services[PartitionService].replicas
-        self._eraser = services[PartitionService].eraser
-        self._scrubber = services[PartitionService].scrubber
+        self._readiness = services[PartitionService].readiness
+        self._standbys = services[LeadershipService].standbys
+        self._eraser = services[MaintenanceService].eraser
+        self._scrubber = services[MaintenanceService].scrubber
         self._requests.serve(HEALTH, self._own_health)
         self._requests.serve(DESCRIBE, self._describe_own)
 
@@ -96,8 +100,8 @@ class ClusterHealthCollector:
             notices=self._access.notices(),
             disk=self._services[StorageService].space.describe(),
         )
-        health.notices.extend(self._replicas.zero_subject_warnings(self._state.streams.values()))
-        health.notices.extend(self._replicas.standbys.notices())
+        health.notices.extend(self._readiness.zero_subject_warnings(self._state.streams.values()))
+        health.notices.extend(self._standbys.notices())
         health.quotas.extend(self._services[QuotaService].reached())
         health.stuck_groups.extend(self._stuck_groups())
         progress = self._scrubber.progress

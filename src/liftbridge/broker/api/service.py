@@ -42,6 +42,8 @@ from liftbridge.broker.groups.start_writer import GroupStartPositionWriter
 from liftbridge.broker.internal_streams.activity import ActivityPublisher
 from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, create_internal_streams
 from liftbridge.broker.mirrors.service import MirrorService
+from liftbridge.broker.partitions.leadership.service import LeadershipService
+from liftbridge.broker.partitions.maintenance.service import MaintenanceService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.own_messages import OwnMessagePublisher
 from liftbridge.broker.publishing.publishers import PUBLISHERS, PublisherRegistry
@@ -118,7 +120,7 @@ class ApiService(BaseServerService):
         config = self._services.config
         cluster_service = self._cluster_service
         partitions = self._partitions
-        await cluster_service.join(partitions.local, self._services[StorageService])
+        await cluster_service.join(self._services[LeadershipService].local, self._services[StorageService])
         try:
             await partitions.publisher.start()
         except NatsPermissionError as error:
@@ -140,6 +142,7 @@ class ApiService(BaseServerService):
             self._services[AccessControlService].run, self._connections.rpc.use_tls, self._use_peer_tls
         )
         partitions.finish_startup()
+        self._services[MaintenanceService].finish_startup()
 
     def _use_peer_tls(self, ssl_context: ssl.SSLContext) -> None:
         self._cluster_service.cluster.peers.use_tls(ssl_context)
@@ -229,7 +232,7 @@ class ApiService(BaseServerService):
         with self._services[HealthService].until_cut_off:
             await transfer_leaderships(
                 self._cluster_service.cluster,
-                self._partitions.transfer.transfer_all,
+                self._services[LeadershipService].transfer.transfer_all,
                 self._partitions.readiness.wait,
             )
         # A server that was removed from the cluster leads nothing any more, but may still hold messages that

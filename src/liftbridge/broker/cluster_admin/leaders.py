@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.partitions.leadership.service import LeadershipService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.core.metadata.balance import plan
 from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, SetMaintenanceFlagOperation
@@ -73,11 +74,13 @@ class ClusterAdmin:
     is no controller.
     """
 
-    def __init__(self, cluster_service: ClusterService, partitions: PartitionService) -> None:
+    def __init__(
+        self, cluster_service: ClusterService, partitions: PartitionService, leadership: LeadershipService
+    ) -> None:
         self._controller = cluster_service.controller
         self._sessions = cluster_service.cluster.sessions
         self._internal_factors = cluster_service.cluster.internal_factors
-        self._transfer = partitions.transfer
+        self._transfer = leadership.transfer
         self._readiness = partitions.readiness
         self._replicas = partitions.replicas
 

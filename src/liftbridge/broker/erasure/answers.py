@@ -20,6 +20,7 @@ from liftbridge.broker.partitions.maintenance.erased_keys import (
     removed_end,
     stored_messages,
 )
+from liftbridge.broker.partitions.maintenance.service import MaintenanceService
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import PeerRequest
@@ -43,7 +44,7 @@ class ErasureRequestHandler:
     def __init__(self, services: ServiceRegistry) -> None:
         self._controller = services[ClusterService].controller
         self._replicas = services[PartitionService].replicas
-        self._eraser = services[PartitionService].eraser
+        self._eraser = services[MaintenanceService].eraser
         requests = services[ClusterService].cluster.requests
         requests.serve(FIND_KEY, self._answer_key)
         requests.serve(PLAN_ERASURE, self._answer_plan)

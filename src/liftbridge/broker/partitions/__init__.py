@@ -1,7 +1,8 @@
 """The replicas on this server: storing, publishing and delivering messages.
 
-`service.py` starts this package's tasks, `replicas.py` starts and stops replicas as the metadata changes, and
-`lifecycle.py` is the task of each replica. They use these parts:
+`service.py` creates the parts of this package, `replicas.py` starts and stops replicas as the metadata
+changes, and `lifecycle.py` is the task of each replica. They use these packages, of which `leadership` and
+`maintenance` have services of their own:
 
 - `replica`: the state, the log and the roles of one replica.
 - `nats`: how messages arrive from NATS, and how they are published there.

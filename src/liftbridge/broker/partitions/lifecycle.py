@@ -32,11 +32,9 @@ import trio
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds_until_idle
-from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.leadership.standby_recovery import StandbyRestorer
 from liftbridge.broker.partitions.leadership.takeover import Takeover
-from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
-from liftbridge.broker.partitions.maintenance.eraser import LogEraser
-from liftbridge.broker.partitions.maintenance.key_expiry import KeyExpirer
+from liftbridge.broker.partitions.maintenance.jobs import MaintenanceJobs
 from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
@@ -76,11 +74,9 @@ class ReplicaLifecycle:
         self,
         config: ServerConfig,
         services: ReplicaDependencies,
-        cleaner: LogCleaner,
-        eraser: LogEraser,
-        expirer: KeyExpirer,
+        jobs: MaintenanceJobs,
         autopause: IdlePartitionPauser,
-        standbys: StandbyCoordinator,
+        restorer: StandbyRestorer,
         wait_current: Callable[[], Awaitable[None]],
         *,
         power_lost: bool,
@@ -90,11 +86,9 @@ class ReplicaLifecycle:
         self._held_messages = services.held_messages
         self._replicator = services.replicator
         self._repairer = services.repairer
-        self._cleaner = cleaner
-        self._eraser = eraser
-        self._expirer = expirer
+        self._jobs = jobs
         self._autopause = autopause
-        self._standbys = standbys
+        self._restorer = restorer
         self._wait_current = wait_current
         self._manifest = services.log_resources.manifest
         self._power_lost = power_lost
@@ -199,13 +193,13 @@ class ReplicaLifecycle:
         """Store what was published before this leadership (`takeover.py`), and become ready."""
         role.commit_stored()
         if partition.subscribes_to_nats:
-            await Takeover(partition, role, self._standbys).run()
+            await Takeover(partition, role, self._restorer).run()
         elif not role.ended:
             partition.intake.lead_without_nats(role.committer)
         if partition.is_resumed and not role.ended:
             # The pause may have outlasted a restart, after which the cleaner needs an interval to get here.
             partition.is_resumed = False
-            await self._cleaner.remove_now(partition)
+            await self._jobs.cleaner.remove_now(partition)
         if role.ended:
             return
         partition.replica_log.active_at = time.monotonic()
@@ -230,9 +224,7 @@ class ReplicaLifecycle:
     def _set_ready(self, partition: PartitionReplica) -> None:
         """Let publishers, subscribers and maintenance use a replica whose role has begun."""
         partition.set_ready()
-        self._eraser.add(partition)
-        self._expirer.add(partition)
-        self._cleaner.add(partition)
+        self._jobs.add(partition)
 
     # -- failures ----------------------------------------------------------------------------------------
 
@@ -347,7 +339,7 @@ class ReplicaLifecycle:
 
         A leader can be deposed during any of these steps.
         """
-        self._cleaner.discard(partition)
+        self._jobs.cleaner.discard(partition)
         self._repairer.discard(partition)
         self._retries.discard(partition)
         with isolated(partition.replica_log, "replica"):
@@ -381,6 +373,6 @@ class ReplicaLifecycle:
 
     async def _wait_idle(self, partition: PartitionReplica) -> None:
         """Wait until no thread works on the log of a partition."""
-        await self._cleaner.wait_idle(partition)
+        await self._jobs.cleaner.wait_idle(partition)
         await self._repairer.wait_idle(partition)
-        await self._eraser.wait_idle(partition)
+        await self._jobs.eraser.wait_idle(partition)

@@ -13,17 +13,19 @@ from __future__ import annotations
 
 import logging
 import math
+import shlex
 from collections.abc import Iterable, Iterator
 from functools import partial
 
 import trio
 
-from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.replicas import ReplicaManager
-from liftbridge.broker.requests import TEXT, PeerRequest, RequestRouter
+from liftbridge.broker.requests import TEXT, PeerRequest
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.proto import internal_pb2
 
 # The answer has warnings for the user, one per line.
@@ -45,20 +47,18 @@ class LeaderReadinessWaiter:
     """A helper that waits until local and remote partition leaders are ready to receive messages.
 
     Arguments:
-        propagation_timeout: how long to wait for a stream's metadata to reach the other servers.
+        ingest: the connection that delivers messages to partitions.
     """
 
     def __init__(
-        self,
-        controller: MetadataController,
-        replicas: ReplicaManager,
-        requests: RequestRouter,
-        propagation_timeout: float,
+        self, cluster_service: ClusterService, replicas: ReplicaManager, ingest: NatsConnection
     ) -> None:
-        self._controller = controller
+        self._controller = cluster_service.controller
         self._replicas = replicas
-        self._requests = requests
-        self._propagation_timeout = propagation_timeout
+        self._ingest = ingest
+        self._nats_paths = cluster_service.nats_paths
+        self._requests = requests = cluster_service.cluster.requests
+        self._propagation_timeout = cluster_service.cluster.timeouts.metadata_propagation
         requests.serve(READY, self._answer)
 
     async def wait_led(self, name: str, partition_id: int, until: float) -> bool:
@@ -90,7 +90,7 @@ class LeaderReadinessWaiter:
             if partition_ids is None:
                 await self._replicas.wait_ready(stream)
             if responses.answers:
-                await self._replicas.standbys.nats_paths.wait_subscriptions_routed()
+                await self._nats_paths.wait_subscriptions_routed()
         for leader in {stream.partitions[number].leader for number in responses.pending}:
             logger.info("%s does not confirm that it knows stream %s", leader, stream.name)
         return [line for answer in responses.answers for line in answer.splitlines()]
@@ -114,4 +114,23 @@ class LeaderReadinessWaiter:
                 f"stream {stream.name!r} misses messages in partition {refused[0].metadata.id}{more}, "
                 f"because {refused[0].replica_log.problems.nats_refusal}"
             )
-        yield from self._replicas.zero_subject_warnings([stream])
+        yield from self.zero_subject_warnings([stream])
+
+    def zero_subject_warnings(self, streams: Iterable[StreamRecord]) -> Iterator[str]:
+        """Yield a warning for each `<subject>.0` that NATS refuses to deliver to a partition leader here.
+
+        NATS permissions that were written for an earlier release do not include this subject. The refusal is
+        only a warning, because reporting it as a partition problem would mark a working cluster as unhealthy.
+        """
+        refused = self._ingest.missing
+        own = self._controller.broker
+        for stream in streams if refused else ():
+            for subject in stream.zero_subjects if stream.partitions[0].leader == own else ():
+                # If NATS refuses the main subject too, the partition already reports a problem.
+                if subject in refused and subject.removesuffix(".0") not in refused:
+                    yield (
+                        f"stream {stream.name!r} does not store messages published to {subject!r}, because "
+                        f"NATS refuses the subscription: {refused[subject]}. If nothing publishes to that "
+                        f"subject, run `liftbridge stream edit {shlex.quote(stream.name)} "
+                        "--no-nats-zero-suffix`"
+                    )

@@ -1,16 +1,11 @@
 """Starts and stops the replicas of this server according to the cluster metadata.
 
-The controller calls this module for every committed operation. Each open replica has a task (`lifecycle.py`).
-At the start, all partitions in the metadata are opened. `routes.py` tells publishers which partitions take
-messages, and `removal.py` deletes the files of replicas that are gone.
+The controller calls this module for every committed operation. At the start, all partitions in the metadata
+are opened. `runner.py` creates the replicas and starts their tasks, `routes.py` tells publishers which
+partitions take messages, and `removal.py` deletes the files of replicas that are gone.
 
 No replica leads or follows until this server process has registered in the metadata. A leadership from before
 the restart does not prove that the disk still has the data, and the leader may have been deposed since.
-
-A pause ends a `PartitionReplica` object, and a resume creates a new one. The new object waits until the old
-one has closed the log, so pauses and resumes can be applied faster than logs open and close. While a
-partition is paused, its log is still kept open if it has several replicas, has erasures, or is being read by
-a backup or a mirror (`_adjust_paused`). Otherwise the cleaner opens it when retention has work to do.
 
 A stream with thousands of partitions is created a few partitions at a time (`time_slices.py`). `wait_created`
 waits until all of them exist.
@@ -27,66 +22,42 @@ Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_
 from __future__ import annotations
 
 import contextlib
-import logging
-import resource
-import shlex
 import uuid
-from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
-from pathlib import Path
 
 import trio
 
-from liftbridge.broker.config import ServerConfig
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
-from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
-from liftbridge.broker.datadir.reserve import write_with_reserve
 from liftbridge.broker.datadir.service import StorageService
-from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
-from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.intake_updates import IntakeUpdater
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
 from liftbridge.broker.partitions.local_stream import LocalStream
-from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
-from liftbridge.broker.partitions.maintenance.eraser import LogEraser
-from liftbridge.broker.partitions.maintenance.file_guard import LogFileGuard
-from liftbridge.broker.partitions.maintenance.key_expiry import KeyExpirer
-from liftbridge.broker.partitions.nats.ingest import IngestConnection
-from liftbridge.broker.partitions.nats.nats_ack_streams import NatsAckSubjectLookup
+from liftbridge.broker.partitions.maintenance.jobs import MaintenanceJobs
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
-from liftbridge.broker.partitions.nats.writable_subjects import WritableSubjects
 from liftbridge.broker.partitions.removal import ReplicaRemover
 from liftbridge.broker.partitions.replica import candidacy
-from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
+from liftbridge.broker.partitions.replica.nats_intake import IntakeRegistry
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.routes import PublishRoutes
-from liftbridge.broker.periodic import next_check
+from liftbridge.broker.partitions.runner import ReplicaNursery, ReplicaRunner
 from liftbridge.broker.replication.range_verification import VERIFY_RANGE, verify
-from liftbridge.broker.replication.service import ReplicationService
-from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, BurstLogger, in_slices
+from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key
-from liftbridge.core.metadata.operations import DeleteStreamOperation, FinishUpgradeOperation, Operation
+from liftbridge.core.metadata.operations import DeleteStreamOperation, Operation
 from liftbridge.core.metadata.replicas import ClusterOperationResult
 from liftbridge.core.metadata.state import Outcome
-from liftbridge.core.metadata.validation import RESERVED_NAMES
-from liftbridge.native._wire import ReceiveCounters
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.feature_levels import FeatureLevel
-from liftbridge.util.containment import contained, retrying
 
-# The fraction of the file descriptor limit that logs may use. The rest is for connections and for reads
-# of old segments.
-SHARE_OF_FILES = 0.5
-MAX_OPEN_LOGS = 32768
-# How often to check whether logs must be synced so that their files can be closed.
-OPEN_FILES_POLL_INTERVAL = 1.0
 # How long a pause waits for messages that are on their way to the partition.
 DRAIN_TIMEOUT = 10.0
 
@@ -95,88 +66,60 @@ class ReplicaManager:
     """The manager of all partition replicas on this server.
 
     Attributes:
+        runner: creates the replica objects and starts their tasks.
+        routes: tells publishers which partitions take messages.
+        remover: deletes the files of replicas that are gone.
         counts: counters for the messages of all partitions, including those that were removed.
     """
 
     def __init__(
         self,
-        config: ServerConfig,
-        data_dir: Path,
-        controller: MetadataController,
-        *,
-        confirmer: LeaderConfirmer,
-        connections: ConnectionService,
-        storage: StorageService,
-        replication: ReplicationService,
+        services: ServiceRegistry,
+        dependencies: ReplicaDependencies,
+        tasks: ReplicaNursery,
+        lifecycle: ReplicaLifecycle,
         publisher: NatsPublisher,
-        cleaner: LogCleaner,
-        eraser: LogEraser,
-        expirer: KeyExpirer,
-        autopause: IdlePartitionPauser,
-        standbys: StandbyCoordinator,
+        jobs: MaintenanceJobs,
+        intakes: IntakeRegistry,
     ) -> None:
-        self._config = config
-        self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
-        self._files = ReplicaDirectoryManager(data_dir / "streams", controller.broker, storage.log_resources)
-        self._state = state = controller.state
+        storage = services[StorageService]
+        requests = services[ClusterService].cluster.requests
+        self._config = services.config
+        self._controller = controller = services[ClusterService].controller
+        self._state = controller.state
         self._broker = controller.broker
-        self._ingest = ingest = IngestConnection(connections.streams, connections.acks)
-        connections.streams.on_interrupted = self._interrupt
-        self.ack_latency = ingest.ack_latency
-        self._cleaner = cleaner
-        cleaner.open_paused = self.reading_paused
-        self.standbys = standbys
-        self._eraser = eraser
-        self._expirer = expirer
-        self._space = storage.space
-        self.answering = NatsAckSubjectLookup(state, config, publisher.paths)
-        self._services = ReplicaDependencies(
-            ingest,
-            connections.acks,
-            publisher.router,
-            publisher.paths,
-            storage.flusher,
-            self._spawn,
-            replication.replicator,
-            replication.repairer,
-            replication.held_messages,
-            WritableSubjects(state),
-            self.answering,
-            confirmer,
-            storage.log_resources,
-            BurstLogger(logging.getLogger("liftbridge.partition")),
-        )
+        self._dependencies = dependencies
+        self._tasks = tasks
+        self._jobs = jobs
         self._paths = publisher.paths
         self._published = publisher.published
-        self._lifecycle = ReplicaLifecycle(
-            config,
-            self._services,
-            cleaner,
-            eraser,
-            expirer,
-            autopause,
-            standbys,
-            controller.wait_current,
-            power_lost=storage.power_lost,
-        )
         self._local: dict[uuid.UUID, LocalStream] = {}
-        self._paused_readers: Counter[PartitionKey] = Counter()
-        self._outdated_intakes: set[str] = set()  # the names of their streams
-        self._has_started = False  # whether the partitions from before this process have been created
-        self._nursery: trio.Nursery | None = None  # None while no tasks may start
-        storage.log_resources.open_files.capacity = _max_open_logs()
-        storage.log_resources.with_reserve = partial(write_with_reserve, data_dir)
-        storage.log_resources.may_shift = partial(state.in_effect, FeatureLevel.SHIFT)
-        storage.write_ahead.is_allowed = partial(state.in_effect, FeatureLevel.WRITE_AHEAD)
-        requests = replication.repairer.requests
-        self.remover = ReplicaRemover(
-            config, controller, requests, storage, self._files, self._local, self._spawn
+        self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
+        self._files = ReplicaDirectoryManager(
+            services.data.path / "streams", controller.broker, storage.log_resources
         )
-        self._controller = controller
-        requests.serve(VERIFY_RANGE, self._verify_range)
+        self._intakes = IntakeUpdater(
+            self._state, self._local, intakes, dependencies.ingest.connection, tasks
+        )
         self.routes = PublishRoutes(controller, publisher, self._local, self._leads)
-        self._on_replica_changed = self.routes.on_replica_changed  # one bound method for all replicas
-        self.counts = ReceiveCounters()
+        self.runner = ReplicaRunner(
+            services,
+            dependencies,
+            tasks,
+            lifecycle,
+            local=self._local,
+            files=self._files,
+            routes=self.routes,
+            cleaner=jobs.cleaner,
+            intakes=intakes,
+        )
+        self.remover = ReplicaRemover(
+            self._config, controller, requests, storage, self._files, self._local, tasks.spawn
+        )
+        self.counts = self.runner.counts
+        self.ack_latency = dependencies.ingest.ack_latency
+        self.answering = dependencies.answering
+        requests.serve(VERIFY_RANGE, self._verify_range)
 
     def partition(self, stream: str, partition_id: int) -> PartitionReplica | None:
         """Return the local replica of a partition, or None."""
@@ -205,24 +148,6 @@ class ReplicaManager:
             "raise streams.max.partitions"
         )
 
-    def zero_subject_warnings(self, streams: Iterable[StreamRecord]) -> Iterator[str]:
-        """Yield a warning for each `<subject>.0` that NATS refuses to deliver to a partition leader here.
-
-        NATS permissions that were written for an earlier release do not include this subject. The refusal is
-        only a warning, because reporting it as a partition problem would mark a working cluster as unhealthy.
-        """
-        refused = self._ingest.connection.missing
-        for stream in streams if refused else ():
-            for subject in stream.zero_subjects if stream.partitions[0].leader == self._broker else ():
-                # If NATS refuses the main subject too, the partition already reports a problem.
-                if subject in refused and subject.removesuffix(".0") not in refused:
-                    yield (
-                        f"stream {stream.name!r} does not store messages published to {subject!r}, because "
-                        f"NATS refuses the subscription: {refused[subject]}. If nothing publishes to that "
-                        f"subject, run `liftbridge stream edit {shlex.quote(stream.name)} "
-                        "--no-nats-zero-suffix`"
-                    )
-
     def __iter__(self) -> Iterator[PartitionReplica]:
         for local in self._local.values():
             yield from local.partitions.values()
@@ -231,64 +156,25 @@ class ReplicaManager:
         """Run the partitions until cancelled. Reports `started` when those in the metadata are open, or
         wait for the registration."""
         await trio.to_thread.run_sync(self._files.prepare)
-        async with trio.open_nursery() as self._nursery:
+        async with trio.open_nursery() as self._tasks.nursery:
             try:
                 async for stream in in_slices(self._state.streams.values()):
                     if (current := self._state.stream_by_id(stream.stream_id)) is not None:
                         self._on_stream_changed(current)
                 for stream_id in list(self._local):
                     await self.wait_created(stream_id)
-                self._has_started = True
+                self.runner.has_started = True
                 for stream in list(self._state.streams.values()):
                     await self.wait_ready(stream)
                 task_status.started()
-                await retrying("open_files", self._maintain_open_files)
+                await trio.sleep_forever()
             finally:
-                self._nursery = None
-
-    def _interrupt(self, covered_until: int, was_silent: bool) -> None:
-        """Tell all intakes that a link to NATS has ended, before the next one subscribes."""
-        self.standbys.intakes.shared.leave_queue_groups()
-        for local in self._local.values():
-            for partition in local.running.values():
-                with contained("standby", partition):
-                    partition.intake.interrupt(covered_until, was_silent=was_silent)
-
-    def _update_intakes(self, names: Iterable[str]) -> None:
-        """Let the replicas of some streams decide anew which messages nobody will retry for them."""
-        if self._nursery is None:
-            return
-        was_idle = not self._outdated_intakes
-        self._outdated_intakes.update(names)
-        if was_idle and self._outdated_intakes:
-            self._spawn(self._update_outdated_intakes)
-
-    async def _update_outdated_intakes(self) -> None:
-        names = self._outdated_intakes
-        self._outdated_intakes = set()
-        async for partition in in_slices(
-            [partition for name in sorted(names) for partition in self.of_stream(name)]
-        ):
-            with contained("standby", partition):
-                partition.intake.apply_settings()
-
-    async def _maintain_open_files(self) -> None:
-        """Periodically restore unlinked segments, and sync logs while too many files are open.
-
-        A log can close its file only after a sync, which some sync policies never request.
-        """
-        guard = LogFileGuard(self)
-        open_files = self._services.log_resources.open_files
-        while True:
-            await trio.sleep_until(next_check(OPEN_FILES_POLL_INTERVAL))
-            await guard.step()
-            if len(open_files) > open_files.capacity:
-                await trio.to_thread.run_sync(open_files.sync_waiting)
+                self._tasks.nursery = None
 
     async def stop(self) -> None:
         """Close all partitions. On return, their messages are durable."""
         self.remover.stop()
-        self._nursery = None
+        self._tasks.nursery = None
         async for partition in in_slices(self):
             partition.stop()
         for local in list(self._local.values()):
@@ -382,8 +268,6 @@ class ReplicaManager:
                 stream = self._state.stream_by_id(stream_id)
                 if stream is not None:
                     self._on_partitions_changed(stream, partition_ids)
-        if isinstance(operation, FinishUpgradeOperation):
-            self._update_intakes(self._state.streams)
 
     def on_restored(self) -> None:
         """Reconcile all local replicas with the metadata, for example after a snapshot has replaced it."""
@@ -402,13 +286,12 @@ class ReplicaManager:
         local.deleted = True
         neighbours = self._paths.neighbours(local.name.decode())
         self.routes.on_stream_deleted(stream_id)
-        self._update_intakes(neighbours)
-        self.standbys.intakes.gaps.forget_stream(stream_id)
-        self.standbys.intakes.gaps.tracker.forget_stream(local.name.decode())
+        self._intakes.update_soon(neighbours)
+        self._intakes.forget_stream(stream_id, local.name.decode())
         for partition in local.partitions.values():
             partition.mark_deleted()
-            self._cleaner.discard(partition)
-        self._spawn(partial(self.remover.remove_stream, stream_id, known))
+            self._jobs.cleaner.discard(partition)
+        self._tasks.spawn(partial(self.remover.remove_stream, stream_id, known))
 
     def _on_stream_changed(self, stream: StreamRecord) -> None:
         """Apply the metadata of a new or changed stream.
@@ -418,11 +301,11 @@ class ReplicaManager:
         """
         local = self._local.get(stream.stream_id)
         if local is None:
-            if self._nursery is None:
+            if self._tasks.nursery is None:
                 return  # the server is stopping, or `run` has not started and will apply this change
             local = self._local[stream.stream_id] = LocalStream(stream.name.encode())
             if len(stream.partitions) > PARTITIONS_PER_SLICE:
-                self._nursery.start_soon(self._create_in_slices, local, stream.stream_id)
+                self._tasks.nursery.start_soon(self._create_in_slices, local, stream.stream_id)
             else:
                 local.complete.set()
         if local.complete.is_set():
@@ -439,7 +322,7 @@ class ReplicaManager:
         neighbours = set() if is_same else self._paths.neighbours(stream.name)
         self.routes.on_stream_changed(stream, settings)
         if not is_same:
-            self._update_intakes(neighbours | self._paths.neighbours(stream.name))
+            self._intakes.update_soon(neighbours | self._paths.neighbours(stream.name))
         self._apply_metadata(local, stream, stream.partitions[: local.created], settings)
 
     def _on_partitions_changed(self, stream: StreamRecord, partition_ids: Iterable[int]) -> None:
@@ -482,7 +365,7 @@ class ReplicaManager:
                 if partition is not None:
                     self._move_away(local, partition, stream, metadata)
             elif partition is None or (partition.state is ReplicaState.PAUSED and not metadata.paused):
-                self._start_replica(local, stream, metadata, settings)
+                self.runner.start(local, stream, metadata, settings)
             else:
                 was_paused = partition.state is ReplicaState.PAUSED
                 before = partition.stream
@@ -497,14 +380,14 @@ class ReplicaManager:
                     or stream.partition_subjects(0) != before.partition_subjects(0)
                 ):
                     partition.apply_settings(settings)
-                    self._cleaner.clean_soon(partition)
+                    self._jobs.cleaner.clean_soon(partition)
                 if metadata.purged != purged:
-                    self._cleaner.clean_soon(partition)
-                self._eraser.add(partition)
-                self._expirer.add(partition)
+                    self._jobs.cleaner.clean_soon(partition)
+                self._jobs.eraser.add(partition)
+                self._jobs.expirer.add(partition)
                 if not was_paused and partition.state is ReplicaState.PAUSED:
                     pausing.append(partition)
-                self._adjust_paused(local, partition)
+                self.runner.adjust_paused(local, partition)
             running = local.running.get(metadata.id)
             if (
                 running is not None
@@ -515,72 +398,10 @@ class ReplicaManager:
                 running.step_down()  # the replica object from before a pause is still draining messages
             self.routes.mark(stream, metadata)
         if pausing:
-            self._spawn(partial(self._pause, pausing))
+            self._tasks.spawn(partial(self._pause, pausing))
 
     def _leads(self, metadata: PartitionRecord) -> bool:
-        return metadata.leader == self._broker and self._services.replicator.broker_epoch != 0
-
-    # -- the tasks of replicas ---------------------------------------------------------------------------
-
-    def _start_replica(
-        self,
-        local: LocalStream,
-        stream: StreamRecord,
-        metadata: PartitionRecord,
-        settings: PartitionSettings,
-        *,
-        replicates_only: bool = False,
-    ) -> None:
-        """Create a replica, replacing any paused object, and start its task if it needs a log."""
-        if self._nursery is None:
-            return
-        previous = local.partitions.get(metadata.id)
-        partition = local.partitions[metadata.id] = PartitionReplica(
-            stream,
-            metadata,
-            self._files.directory(stream.stream_id, metadata.id),
-            settings,
-            self._services,
-            self.standbys.intakes,
-            is_named_leader=self._leads(metadata),
-            is_new=self._has_started,
-            replicates_only=replicates_only,
-            # Internal streams ignore the free space limit: they are small, and consumers depend on them.
-            space=None if stream.name in RESERVED_NAMES else self._space,
-            changed=self._on_replica_changed,
-            counts=ReceiveCounters(self.counts) if previous is None else previous.counts,
-        )
-        if previous is not None:
-            partition.replica_log.received = previous.replica_log.received
-            partition.is_resumed = not metadata.paused
-            self._cleaner.discard(previous)
-            if replicates_only:
-                partition.replica_log.continue_after(previous.replica_log)
-            if previous.replicates_only:  # otherwise `_pause` stops it after draining in-flight messages
-                previous.stop()
-        if partition.closed:
-            self._adjust_paused(local, partition)
-        else:
-            reservation = local.reserve(metadata.id)
-            self._nursery.start_soon(self._run_replica, local, partition, reservation, name="replica")
-
-    async def _run_replica(
-        self,
-        local: LocalStream,
-        partition: PartitionReplica,
-        reservation: Awaitable[None],
-    ) -> None:
-        """Run a replica as soon as its directory is available."""
-        await reservation
-        del reservation  # do not keep it alive for the life of the replica
-        local.running[partition.metadata.id] = partition
-        try:
-            await self._lifecycle.run(partition)
-        finally:
-            del local.running[partition.metadata.id]
-            local.release(partition.metadata.id)
-        if local.has(partition):
-            self._adjust_paused(local, partition)
+        return candidacy.is_named_leader(self._dependencies.replicator, metadata)
 
     def _move_away(
         self,
@@ -592,7 +413,7 @@ class ReplicaManager:
         """Stop a replica that was moved to another broker, and remove its files in the background."""
         del local.partitions[metadata.id]
         partition.mark_moved(stream, metadata)
-        self._cleaner.discard(partition)
+        self._jobs.cleaner.discard(partition)
         self.remover.remove_replica(local, stream, metadata)
 
     async def _verify_range(self, question: internal_pb2.VerifyRange) -> internal_pb2.VerifiedRange:
@@ -601,12 +422,8 @@ class ReplicaManager:
         key = decode_key(question.range.partition)
         async with contextlib.AsyncExitStack() as stack:
             if (partition := self.replica(key)) is not None and partition.metadata.paused:
-                await stack.enter_async_context(self.reading_paused(partition))
-            return await verify(self.replica(key), question, self._services.repairer)
-
-    def _spawn(self, task: Callable[[], Awaitable[None]]) -> None:
-        if self._nursery is not None:
-            self._nursery.start_soon(retrying, "replicas", task)
+                await stack.enter_async_context(self.runner.reading_paused(partition))
+            return await verify(self.replica(key), question, self._dependencies.repairer)
 
     # -- paused partitions -------------------------------------------------------------------------------
 
@@ -628,68 +445,4 @@ class ReplicaManager:
             with contextlib.suppress(NatsUnavailableError):
                 await self._published()
             with contextlib.suppress(NatsUnavailableError):
-                await self._ingest.connection.flush()
-
-    def _adjust_paused(self, local: LocalStream, partition: PartitionReplica) -> None:
-        """Open or close the log of a paused partition, depending on whether it is currently needed."""
-        stream = partition.stream
-        metadata = partition.metadata
-        if not metadata.paused:
-            return
-        needed = self._needs_paused_log(partition)
-        if needed and partition.closing:
-            settings = partition_settings(self._config, stream)
-            self._start_replica(local, stream, metadata, settings, replicates_only=True)
-        elif partition.closed:
-            self._cleaner.add(partition)
-        elif not needed and partition.replicates_only:
-            partition.stop()
-
-    def _needs_paused_log(self, partition: PartitionReplica) -> bool:
-        """Whether a paused partition's log must stay open for replication, erasure or `reading_paused`."""
-        metadata = partition.metadata
-        is_read = (partition.stream.stream_id, metadata.id) in self._paused_readers
-        return len(metadata.replicas) > 1 or metadata.erasures.hides_messages or is_read
-
-    @contextlib.asynccontextmanager
-    async def reading_paused(self, partition: PartitionReplica) -> AsyncIterator[PartitionReplica | None]:
-        """Keep the log of a paused partition open during the block, without resuming the partition.
-
-        Yields the object that may have replaced `partition` by then. If that is the leader, the block starts
-        only after it has confirmed its high watermark with its followers.
-        """
-        key = partition.stream.stream_id, partition.metadata.id
-        local = self._local[key[0]]
-        self._paused_readers[key] += 1
-        try:
-            while (current := self.replica(key)) is not None and current.state is ReplicaState.PAUSED:
-                if not current.replicates_only:
-                    await current.wait_closed()  # messages from before the pause may still arrive
-                if current.closing:
-                    if local.has(current):
-                        self._adjust_paused(local, current)
-                    if local.has(current):
-                        break  # the server is stopping
-                elif current.may_be_led_elsewhere:
-                    break
-                elif current.is_opening or (current.serves_as_leader and not current.established):
-                    await current.waiters.wait()
-                else:
-                    break
-            yield current
-        finally:
-            self._paused_readers[key] -= 1
-            if not self._paused_readers[key]:
-                del self._paused_readers[key]
-            if (current := self.replica(key)) is not None and local.has(current):
-                self._adjust_paused(local, current)
-
-
-def _max_open_logs() -> int:
-    """Raise the limit of open files as far as possible. Returns how many logs may stay open."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(OSError, ValueError):  # macOS may reject its own hard limit
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        soft = hard
-    unlimited = soft == resource.RLIM_INFINITY
-    return MAX_OPEN_LOGS if unlimited else min(MAX_OPEN_LOGS, int(soft * SHARE_OF_FILES))
+                await self._dependencies.ingest.connection.flush()

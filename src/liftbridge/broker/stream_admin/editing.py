@@ -27,6 +27,7 @@ from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.keys.keying import StreamKeying
+from liftbridge.broker.partitions.maintenance.service import MaintenanceService
 from liftbridge.broker.partitions.readiness import READY, about_partitions
 from liftbridge.broker.partitions.reading.key_reads import start_of_append
 from liftbridge.broker.partitions.replica.partition import ReplicaState
@@ -151,7 +152,7 @@ class StreamAdmin:
         self._replicas = services[PartitionService].replicas
         self._pausing = services[PartitionService].pausing
         self._readiness = services[PartitionService].readiness
-        self._cleaner = services[PartitionService].cleaner
+        self._cleaner = services[MaintenanceService].cleaner
         self._storage = services[StorageService]
         self.keying = StreamKeying(services)
         self._requests.serve(PLAN_PURGE, self._answer_plan)

@@ -104,7 +104,7 @@ class InventoryCollector:
             return
         opens_log = partition.metadata.paused and replicates_paused(self._state.brokers.values())
         async with (
-            self._replicas.reading_paused(partition) if opens_log else nullcontext(partition) as leader
+            self._replicas.runner.reading_paused(partition) if opens_log else nullcontext(partition) as leader
         ):
             if leader is None:
                 return

@@ -43,6 +43,7 @@ from contextlib import asynccontextmanager, suppress
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
@@ -104,6 +105,7 @@ class LeadershipTransfer:
         self,
         controller: MetadataController,
         replicas: ReplicaManager,
+        standbys: StandbyCoordinator,
         led: Mapping[PartitionKey, PartitionFollowerTracker],
         held_messages: HeldMessageBuffer,
         published: Callable[[], Awaitable[None]],
@@ -114,6 +116,7 @@ class LeadershipTransfer:
         self._chooser = chooser
         self._controller = controller
         self._replicas = replicas
+        self._standbys = standbys
         self._led = led
         self._held_messages = held_messages
         self._published = published
@@ -214,7 +217,7 @@ class LeadershipTransfer:
                 logger.info("leaderships were not transferred: this server is still taking them over")
                 return
             changes = await self._chooser.revise(changes, is_stopping=force)
-            await self._replicas.standbys.wait_listening(
+            await self._standbys.wait_listening(
                 [((change.stream_id, change.partition), change.leader) for change in changes]
             )
             changes = [change for change in changes if not self._is_outdated(change)]

@@ -24,30 +24,27 @@ from functools import partial
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.partitions.leadership.standby_recovery import (
     ALIGNMENT_INTERVAL,
     FETCH,
     UNORDERED_SECONDS,
-    StandbyRecovery,
+    StandbyRestorer,
     describe,
 )
-from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
-from liftbridge.broker.partitions.nats.shared_subscriptions import SharedSubscriptions
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.nats_intake import IntakeRegistry, NatsIntake
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replica.standby import Standby
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.replication.nats_intake import HOLDING, LEADING, IntakeState
-from liftbridge.native._wire import StandbyMemory
 from liftbridge.net.nats.anchors import SubjectAnchors
-from liftbridge.net.nats.connection import NatsUnavailableError
+from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.proto import standby_pb2
 from liftbridge.util.containment import contained, retrying, run_contained
 
@@ -64,30 +61,23 @@ POLL_INTERVAL = 0.01
 
 
 class StandbyCoordinator:
-    """The coordinator of this server's intakes. Call `run`.
-
-    Arguments:
-        max_bytes: the memory for all standbys; 0 turns listening off.
-        find: returns the local replica of a partition.
-    """
+    """The coordinator of this server's intakes. Call `run`."""
 
     def __init__(
         self,
-        max_bytes: int,
         cluster_service: ClusterService,
-        connections: ConnectionService,
+        connection: NatsConnection,
         held_messages: HeldMessageBuffer,
-        find: Callable[[PartitionKey], PartitionReplica | None],
+        replicas: ReplicaManager,
+        intakes: IntakeRegistry,
+        restorer: StandbyRestorer,
     ) -> None:
         self._state = cluster_service.controller.state
         self._requests = requests = cluster_service.cluster.requests
         self._timeout = cluster_service.cluster.timeouts.transfer_response
-        self._connection = connections.streams
-        self.intakes = IntakeRegistry(
-            StandbyMemory(max_bytes),
-            SharedSubscriptions(self._connection, is_enabled=max_bytes > 0),
-            GapRecorder(cluster_service.controller, connections.gaps),
-        )
+        self._connection = connection
+        self._restorer = restorer
+        self.intakes = intakes
         self._anchors = SubjectAnchors(
             self._connection,
             lambda: (each for stream in self._state.streams.values() for each in stream.subjects),
@@ -95,13 +85,13 @@ class StandbyCoordinator:
         self._connection.may_move = self._may_move
         self._connection.on_migrating = self._on_migrating
         self._held_messages = held_messages
-        self._find = find
+        self._replicas = replicas
         self._running: set[Hashable] = set()
         # For each server, the streams whose no-ack messages have not been announced to it yet.
         self._unannounced: defaultdict[str, set[uuid.UUID]] = defaultdict(set)
         self._announced_at: dict[uuid.UUID, float] = {}  # within the last `ANNOUNCEMENT_INTERVAL`
         self._nats_servers: dict[str, str] = {}  # the NATS server of each listening server
-        self.nats_paths = cluster_service.nats_paths
+        self._nats_paths = cluster_service.nats_paths
         requests.serve(INVITE, self._answer_invitation)
         requests.serve(CHECKPOINT, self._answer_checkpoint)
         requests.serve(FETCH, self._answer_fetch)
@@ -132,7 +122,7 @@ class StandbyCoordinator:
             )
 
     def _replica_for(self, ref: standby_pb2.Partition) -> PartitionReplica | None:
-        partition = self._find((uuid.UUID(bytes=ref.stream_id), ref.partition))
+        partition = self._replicas.replica((uuid.UUID(bytes=ref.stream_id), ref.partition))
         return None if partition is None or partition.closing else partition
 
     # -- rounds
@@ -142,7 +132,6 @@ class StandbyCoordinator:
         intakes = self.intakes
         async with trio.open_nursery() as tasks:
             tasks.start_soon(retrying, "standby", self._anchors.run)
-            tasks.start_soon(retrying, "standby", intakes.gaps.run)
             while True:
                 if not intakes.quick_rounds:
                     with trio.move_on_at(next_check(CHECKPOINT_INTERVAL) if intakes.watched else math.inf):
@@ -201,7 +190,9 @@ class StandbyCoordinator:
         brokers: set[str] = set()
         async for metadata in in_slices(() if stream is None else stream.partitions):
             brokers.update(metadata.replicas)
-            if (partition := self._find((stream_id, metadata.id))) is not None and not partition.closing:
+            if (
+                partition := self._replicas.replica((stream_id, metadata.id))
+            ) is not None and not partition.closing:
                 partition.intake.activate()
         return brokers - {self._requests.own}
 
@@ -223,7 +214,7 @@ class StandbyCoordinator:
                 if intake.standby is not standby or standby.state is not state:
                     continue  # it has started over since the flush began
                 if intake.state is IntakeState.RECOVERING:
-                    intake.replica.role.spawn(partial(self.restore, intake))
+                    intake.replica.role.spawn(partial(self._restorer.restore, intake))
                 elif intake.state is IntakeState.STORING:
                     for broker in self._attend_leader(intake, standby, began):
                         invitations[broker].append(intake)
@@ -273,12 +264,12 @@ class StandbyCoordinator:
             question.partitions.append(describe(intake))
             question.partitions[-1].complete = intake.complete_standby is not None
         if any(each.has_first_checkpoint for each in states):
-            await self.nats_paths.drain_at(leader)
+            await self._nats_paths.drain_at(leader)
         answer = await self._requests.ask(leader, CHECKPOINT, question, self._timeout * 2)
         if isinstance(answer, NoResponse):
             return
         if answer.partitions and any(each.is_first_checkpoint(asked) for each in states):
-            await self.nats_paths.drain.ask()
+            await self._nats_paths.drain.ask()
         heard = trio.current_time()
         same_nats = answer.nats_server == self._connection.server_name
         async for ref in in_slices(answer.partitions):
@@ -385,7 +376,7 @@ class StandbyCoordinator:
         """Before a transfer, wait briefly until recoveries have ended and the successors are listening."""
 
         def is_awaited(key: PartitionKey, broker: str) -> bool:
-            intake = None if (partition := self._find(key)) is None else partition.intake
+            intake = None if (partition := self._replicas.replica(key)) is None else partition.intake
             if intake is None or intake.standby is None or not intake.has_listeners:
                 return False
             if intake.state is IntakeState.STORING:
@@ -395,7 +386,7 @@ class StandbyCoordinator:
         # A successor may have restarted or lost its NATS connection since it last asked for a checkpoint.
         due = trio.current_time() - CONFIRMATION_SECONDS
         for key, broker in successors:
-            standby = None if (partition := self._find(key)) is None else partition.intake.standby
+            standby = None if (partition := self._replicas.replica(key)) is None else partition.intake.standby
             if standby is not None and standby.listeners.get(broker, due) <= due:
                 standby.listeners.pop(broker, None)
                 standby.complete_listeners.discard(broker)
@@ -403,21 +394,6 @@ class StandbyCoordinator:
         with trio.move_on_after(self._timeout * 1.5):
             while any(is_awaited(*each) for each in successors):  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
-
-    async def restore(self, intake: NatsIntake) -> None:
-        """Make one attempt to store the messages in a leader's standby, and to close its gap."""
-        role = intake.replica.role
-        connection = self._connection
-        if not isinstance(role, LeaderRole):
-            return
-        intake.set_write_problem(role.write_problem)
-        is_possible = connection.is_intact and not connection.is_migrating
-        if is_possible and intake.state is IntakeState.RECOVERING and intake.standby is not None:
-            recovery = StandbyRecovery(
-                intake, intake.standby, self._requests, self.nats_paths.drain_at, self._timeout * 2
-            )
-            await self._run_once(intake, recovery.run)
-        intake.end_gap_if_covered(role.write_problem)
 
 
 def _update(intake: NatsIntake) -> None:

@@ -22,6 +22,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
+from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
@@ -50,6 +52,35 @@ def describe(intake: NatsIntake) -> standby_pb2.Partition:
     return standby_pb2.Partition(
         stream_id=stream.stream_id.bytes, partition=metadata.id, leader_epoch=metadata.leader_epoch
     )
+
+
+class StandbyRestorer:
+    """Starts the recoveries of this server's leaders, at most one at a time for each."""
+
+    def __init__(self, cluster_service: ClusterService) -> None:
+        self.nats_paths = cluster_service.nats_paths
+        self._requests = cluster_service.cluster.requests
+        self._timeout = 2 * cluster_service.cluster.timeouts.transfer_response
+        self._running: set[NatsIntake] = set()
+
+    async def restore(self, intake: NatsIntake) -> None:
+        """Make one attempt to store the messages in a leader's standby, and to close its gap."""
+        role = intake.replica.role
+        connection = intake.replica.services.ingest.connection
+        if not isinstance(role, LeaderRole):
+            return
+        intake.set_write_problem(role.write_problem)
+        is_possible = connection.is_intact and not connection.is_migrating and intake not in self._running
+        if is_possible and intake.state is IntakeState.RECOVERING and intake.standby is not None:
+            recovery = StandbyRecovery(
+                intake, intake.standby, self._requests, self.nats_paths.drain_at, self._timeout
+            )
+            self._running.add(intake)
+            try:
+                await recovery.run()
+            finally:
+                self._running.remove(intake)
+        intake.end_gap_if_covered(role.write_problem)
 
 
 class _InterruptedError(Exception):

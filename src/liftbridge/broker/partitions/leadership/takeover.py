@@ -15,7 +15,7 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.leadership.standby_recovery import StandbyRestorer
 from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP
 from liftbridge.broker.partitions.replica.coverage import DEAD_MEMBER_NS
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
@@ -37,9 +37,9 @@ RESUME_NS = 2 * 10**9
 class Takeover:
     """The start of one leadership of a partition that subscribes to NATS."""
 
-    def __init__(self, partition: PartitionReplica, role: LeaderRole, standbys: StandbyCoordinator) -> None:
+    def __init__(self, partition: PartitionReplica, role: LeaderRole, restorer: StandbyRestorer) -> None:
         self._role = role
-        self._standbys = standbys
+        self._restorer = restorer
         self._intake = partition.intake
         self._replica = partition.replica_log
         self._held_messages = self._replica.services.held_messages
@@ -76,7 +76,7 @@ class Takeover:
             if plan.takes and plan.start is IntakeEvent.START_MERGE:
                 # NATS needs time to learn of new subscriptions. A complete standby has had them for longer.
                 await trio.sleep(0 if self._is_complete else USUAL_SKEW)
-                await self._standbys.nats_paths.drain_at(self._previous)
+                await self._restorer.nats_paths.drain_at(self._previous)
             if plan.takes and not role.ended:
                 with trio.CancelScope(shield=True):  # cancelling would lose the predecessor's messages
                     left = await self._held_messages.take(self._previous, self._key)
@@ -97,7 +97,7 @@ class Takeover:
                 ):
                     intake.leave_queue_group()
                 intake.started(held, is_whole=is_whole)
-        await self._standbys.restore(intake)
+        await self._restorer.restore(intake)
 
     def _covered_until(self) -> int:
         """Return the last time for which the previous leaders are known to have stored everything."""
@@ -124,7 +124,7 @@ class Takeover:
         if self._intake.complete_standby is None:
             return
         if self._previous:
-            await self._standbys.nats_paths.drain.ask()
+            await self._restorer.nats_paths.drain.ask()
         with suppress(NatsUnavailableError):
             await self._connection.flush()
             return
@@ -146,11 +146,9 @@ class Takeover:
             return Predecessor.JOINABLE, offer.group
         # If the previous leader's log is longer than ours, its extra messages must be stored before the ones
         # that it holds, and only a listener can supply them.
-        if not self._standbys.intakes.may_listen or (
-            intake.has_listeners and offer.next_offset > log.next_offset
-        ):
+        if not intake.registry.may_listen or (intake.has_listeners and offer.next_offset > log.next_offset):
             return Predecessor.GONE, ""
-        await self._standbys.nats_paths.drain.ask()
+        await self._restorer.nats_paths.drain.ask()
         return Predecessor.SEPARATE, ""
 
     def _begin_gap(self, since: int, predecessor: Predecessor) -> None:

@@ -45,20 +45,26 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, inf
 from types import MethodType
+from typing import TYPE_CHECKING
 
 import trio
 
+from liftbridge.broker.partitions.maintenance.deletion_agreement import DeletionCoordinator
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, LogClosedError, LogError
 from liftbridge.log.compaction import CompactionResult, DeletionRemoval
 from liftbridge.log.files import is_disk_full
 from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
 from liftbridge.util.containment import contained, retrying
+from liftbridge.util.wakeup import Wakeup
+
+if TYPE_CHECKING:
+    from liftbridge.broker.partitions.runner import ReplicaRunner
 
 _RUNNING = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
 STEPS_PER_INTERVAL = 100
@@ -109,14 +115,7 @@ class LogCleaner:
         wait_current: waits until the metadata is current.
         clock: returns ns since the epoch.
         clock_lead: returns how many ns that clock is ahead of the slowest one in the cluster.
-        compacted: is awaited after each compaction on a leader, with its `CompactionResult.deletions_end`.
-
-    Attributes:
-        open_paused: keeps the log of a paused partition open, and yields its current replica. The owner of
-            the replicas sets it.
     """
-
-    open_paused: Callable[[PartitionReplica], AbstractAsyncContextManager[PartitionReplica | None]]
 
     def __init__(
         self,
@@ -127,20 +126,18 @@ class LogCleaner:
         wait_current: Callable[[], Awaitable[None]],
         clock: Callable[[], int] = time.time_ns,
         clock_lead: Callable[[], int] = lambda: 0,
-        compacted: Callable[[PartitionReplica, int], Awaitable[None]] | None = None,
     ) -> None:
         self._clock = clock
         self._clock_lead = clock_lead
         self._throttle = throttle
-        self._compacted = compacted
         self._wait_current = wait_current
         self._removers = trio.CapacityLimiter(workers)
         self._compactors = trio.CapacityLimiter(min(workers, compactions))
         self._entries: dict[PartitionReplica, _PartitionCleaningState] = {}
         self._heap: list[_ScheduledJob] = []
-        self._wake = trio.Event()
+        self._earlier_job = Wakeup()
         self._queue: list[_PartitionCleaningState] = []  # partitions to compact, in order of arrival
-        self._queue_changed = trio.Event()
+        self._queue_changed = Wakeup()
         self._compacting: Counter[uuid.UUID] = Counter()  # running compactions by stream
         self._space_waiters: dict[trio.MemorySendChannel[OSError], uuid.UUID] = {}  # with their streams
         self._scope = trio.CancelScope()
@@ -229,14 +226,23 @@ class LogCleaner:
         if entry is not None and entry.idle is not None:
             await entry.idle.wait()
 
-    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Clean until cancelled or stopped. Then wait for running jobs; compactions stop early."""
+    async def run(
+        self,
+        runner: ReplicaRunner,
+        deletions: DeletionCoordinator,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Clean until cancelled or stopped. Then wait for running jobs; compactions stop early.
+
+        `runner` opens the logs of paused partitions, and `deletions` learns of each compaction on a leader.
+        """
         with self._scope:
             async with trio.open_nursery() as nursery:
                 for _ in range(int(self._removers.total_tokens)):
-                    nursery.start_soon(retrying, "retention", self._remove_due)
+                    nursery.start_soon(retrying, "retention", partial(self._remove_due, runner))
                 for _ in range(int(self._compactors.total_tokens)):
-                    nursery.start_soon(retrying, "compaction", partial(self._compact_queued, nursery))
+                    compact = partial(self._compact_queued, nursery, deletions)
+                    nursery.start_soon(retrying, "compaction", compact)
                 task_status.started()
                 try:
                     await trio.sleep_forever()
@@ -269,8 +275,7 @@ class LogCleaner:
         due = entry.due = _ScheduledJob(time, entry)
         heapq.heappush(self._heap, due)
         if self._heap[0] is due:
-            self._wake.set()
-            self._wake = trio.Event()
+            self._earlier_job.wake()
 
     @asynccontextmanager
     async def _running_job(self, entry: _PartitionCleaningState) -> AsyncIterator[None]:
@@ -297,24 +302,24 @@ class LogCleaner:
 
     # -- removal -----------------------------------------------------------------------------------------
 
-    async def _remove_due(self) -> None:
+    async def _remove_due(self, runner: ReplicaRunner) -> None:
         while True:
             # Let other tasks run: thousands of partitions may be due at once, and most checks never block.
             await trio.lowlevel.checkpoint()
             entry = await self._next_due()
-            await self._attempt("retention", entry, partial(self._remove, entry))
+            await self._attempt("retention", entry, partial(self._remove, entry, runner))
 
-    async def _remove(self, entry: _PartitionCleaningState) -> None:
+    async def _remove(self, entry: _PartitionCleaningState, runner: ReplicaRunner) -> None:
         partition = entry.partition
         if partition.closed:
-            await self._remove_from_closed(entry)
+            await self._remove_from_closed(entry, runner)
         else:
             await self._remove_from_open(entry)
         if entry.discarded:
             return
         if partition.settings.log.compact and partition.state in _RUNNING:
             self._queue.append(entry)
-            self._change_queue()
+            self._queue_changed.wake()
         else:
             self._schedule(entry, _interval(partition))
 
@@ -328,14 +333,14 @@ class LogCleaner:
             await self._index_keys(entry)
             partition.replica_log.shrink_buffers()
 
-    async def _remove_from_closed(self, entry: _PartitionCleaningState) -> None:
+    async def _remove_from_closed(self, entry: _PartitionCleaningState, runner: ReplicaRunner) -> None:
         """Open the log of a paused partition if it is due. Another replica object then replaces this one."""
         if entry.partition.replica_log.removal_due_ns > self._clock():
             return
         await self._wait_current()
         if entry.discarded:
             return
-        async with self.open_paused(entry.partition) as opened:
+        async with runner.reading_paused(entry.partition) as opened:
             if opened is not None:
                 await self.remove_now(opened)
 
@@ -350,7 +355,7 @@ class LogCleaner:
                 entry.due = None
                 return entry
             with trio.CancelScope(deadline=due):
-                await self._wake.wait()
+                await self._earlier_job.wait()
 
     def _removal(self, partition: PartitionReplica) -> Callable[[], int] | None:
         """Return a blocking function that removes old segments and counts them, or None if there are none."""
@@ -413,12 +418,14 @@ class LogCleaner:
 
     # -- compaction --------------------------------------------------------------------------------------
 
-    async def _compact_queued(self, nursery: trio.Nursery) -> None:
+    async def _compact_queued(self, nursery: trio.Nursery, deletions: DeletionCoordinator) -> None:
         while True:
             entry = await self._next_queued()
-            await self._attempt("compaction", entry, partial(self._run_compaction, entry, nursery))
+            await self._attempt("compaction", entry, partial(self._run_compaction, entry, nursery, deletions))
 
-    async def _run_compaction(self, entry: _PartitionCleaningState, nursery: trio.Nursery) -> None:
+    async def _run_compaction(
+        self, entry: _PartitionCleaningState, nursery: trio.Nursery, deletions: DeletionCoordinator
+    ) -> None:
         partition = entry.partition
         stream = partition.stream.stream_id
         done = None
@@ -431,16 +438,18 @@ class LogCleaner:
                 await self._index_keys(entry)
         finally:
             self._compacting[stream] -= 1
-            self._change_queue()
-        if done is not None and self._compacted and partition.state is ReplicaState.LEADING:
-            report = partial(self._report, entry, partial(self._compacted, partition, done.deletions_end))
+            self._queue_changed.wake()
+        if done is not None and partition.state is ReplicaState.LEADING:
+            report = partial(self._report, entry, done, deletions)
             nursery.start_soon(self._attempt, "compaction", entry, report)
         else:
             self._schedule_next(entry)
 
-    async def _report(self, entry: _PartitionCleaningState, report: Callable[[], Awaitable[None]]) -> None:
+    async def _report(
+        self, entry: _PartitionCleaningState, done: CompactionResult, deletions: DeletionCoordinator
+    ) -> None:
         """Report a compaction. That may wait for other servers, so it does not occupy a worker."""
-        await report()
+        await deletions.advance(entry.partition, done.deletions_end)
         self._schedule_next(entry)
 
     def _schedule_next(self, entry: _PartitionCleaningState) -> None:
@@ -456,10 +465,6 @@ class LogCleaner:
                 if self._compacting[partition.stream.stream_id] < partition.settings.compact_partitions:
                     return self._queue.pop(position)
             await self._queue_changed.wait()
-
-    def _change_queue(self) -> None:
-        self._queue_changed.set()
-        self._queue_changed = trio.Event()
 
     async def _compact(self, entry: _PartitionCleaningState) -> CompactionResult | None:
         """Run one compaction pass, and return its result if it has succeeded."""

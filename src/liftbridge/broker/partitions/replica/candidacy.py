@@ -9,11 +9,17 @@ from __future__ import annotations
 
 from liftbridge.broker.partitions.replica.offline_role import OfflineRole
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
+from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import PartitionRecord
 
 # The position of a replica that may have lost messages.
 LOST = LogEndPosition(0, 0, 0, lost=True)
+
+
+def is_named_leader(replicator: PartitionReplicator, metadata: PartitionRecord) -> bool:
+    """Return whether the metadata names this server as the leader, and this process has registered."""
+    return metadata.leader == replicator.broker and replicator.broker_epoch != 0
 
 
 def position(replica: ReplicaLog) -> LogEndPosition | None:

@@ -15,7 +15,6 @@ Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cl
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from functools import partial
 
 import trio
@@ -49,6 +48,7 @@ from liftbridge.native._wire import (
     PartitionSink,
     StandbyMemory,
 )
+from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.wakeup import Wakeup
 
@@ -66,21 +66,24 @@ _ONLY_FOLLOWER = (
 _LOST_NATS = "its leader had lost the connection to NATS"
 
 
-@dataclass(eq=False)
 class IntakeRegistry:
     """What the intakes of a server share.
+
+    Arguments:
+        max_bytes: the memory for all standbys; 0 turns listening off.
 
     Attributes:
         watched: the intakes with a standby or an open gap, which the `StandbyCoordinator` polls.
         quick_rounds, wakeup: set by `poll_soon` to make the coordinator poll early.
     """
 
-    memory: StandbyMemory
-    shared: SharedSubscriptions
-    gaps: GapRecorder
-    watched: dict[NatsIntake, None] = field(default_factory=dict)
-    quick_rounds: int = 0
-    wakeup: Wakeup = field(default_factory=Wakeup)
+    def __init__(self, max_bytes: int, connection: NatsConnection, gaps: GapRecorder) -> None:
+        self.memory = StandbyMemory(max_bytes)
+        self.shared = SharedSubscriptions(connection, is_enabled=self.may_listen)
+        self.gaps = gaps
+        self.watched: dict[NatsIntake, None] = {}
+        self.quick_rounds = 0
+        self.wakeup = Wakeup()
 
     @property
     def may_listen(self) -> bool:
@@ -105,13 +108,13 @@ class NatsIntake:
 
     __slots__ = (
         "_last_no_ack",
-        "_registry",
         "_rules",
         "coverage",
         "director",
         "is_first",
         "is_storing",
         "recovery_generation",
+        "registry",
         "replica",
         "standby",
         "state",
@@ -126,7 +129,7 @@ class NatsIntake:
         self.standby: Standby | None = None
         self.is_first = is_first
         self.recovery_generation = 0
-        self._registry = registry
+        self.registry = registry
         self.subscriptions: NatsSubscriptions | None = None
         self.director = SinkDirector(self)
         self._rules: tuple[object, ...] = ()  # the `listening_rules` when it began to listen
@@ -155,7 +158,7 @@ class NatsIntake:
         metadata = self.replica.metadata
         is_replicated = len(metadata.replicas) > 1 or self.state is IntakeState.LISTENING
         is_excluded = metadata.readonly or metadata.paused or self.replica.stream.group
-        return self.gets_no_ack and is_replicated and not is_excluded and self._registry.may_listen
+        return self.gets_no_ack and is_replicated and not is_excluded and self.registry.may_listen
 
     @property
     def may_listen(self) -> bool:
@@ -212,7 +215,7 @@ class NatsIntake:
             subscriptions.end()
             subscriptions = None
         if subscriptions is None:
-            subscriptions = self._registry.shared.create(
+            subscriptions = self.registry.shared.create(
                 replica,
                 replica.services.spawn,
                 sink,
@@ -298,12 +301,12 @@ class NatsIntake:
 
     def watch(self) -> None:
         """Have the coordinator poll this intake soon."""
-        self._registry.watched[self] = None
-        self._registry.poll_soon()
+        self.registry.watched[self] = None
+        self.registry.poll_soon()
 
     def ensure_standby(self) -> Standby:
         if self.standby is None:
-            self.standby = Standby(self.replica, self._registry.memory)
+            self.standby = Standby(self.replica, self.registry.memory)
             self.watch()
         return self.standby
 
@@ -378,7 +381,7 @@ class NatsIntake:
             self.state is IntakeState.IDLE
             and self.may_listen
             and replica.services.ingest.connection.is_intact
-            and not self._registry.shared.is_taken(replica)
+            and not self.registry.shared.is_taken(replica)
         ):
             self._rules = listening_rules(replica)
             subscriptions = self._subscribe(replica.make_sink(self))

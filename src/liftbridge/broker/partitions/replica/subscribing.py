@@ -73,7 +73,7 @@ def describe_subscription_errors(replica: ReplicaLog, subscriptions: NatsSubscri
     number = replica.metadata.id
     texts = {subject: f"NATS does not deliver {subject!r}: {why}" for subject, why in refused.items()}
     for subject in stream.zero_subjects:
-        texts.pop(subject, None)  # only a warning; see `ReplicaManager.zero_subject_warnings`
+        texts.pop(subject, None)  # only a warning; see `zero_subject_warnings` in `readiness.py`
     route = plain_route(replica.settings.namespace, stream)
     private = texts.pop(private_subject(route, number), "") if route else ""
     is_needed = stream.settings.uses_private_subjects

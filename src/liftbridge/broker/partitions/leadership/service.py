@@ -1,0 +1,92 @@
+"""The service that moves leaderships to and from this server, and prepares its followers for an election.
+
+Tests: tests/virtual/test_virtual_leadership_transfer.py, tests/virtual/test_virtual_standby.py.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from liftbridge.broker.cluster.failover import FailoverService
+from liftbridge.broker.cluster.health.monitor import HealthService
+from liftbridge.broker.cluster.health.sessions import LocalPartitionCallbacks
+from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.partitions.leadership.cut_off import mark_cut_off
+from liftbridge.broker.partitions.leadership.leadership_transfer import LeadershipTransfer
+from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.leadership.stepping_aside import step_aside
+from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.replication.service import ReplicationService
+from liftbridge.broker.services import BaseServerService, ServiceRegistry
+from liftbridge.util.containment import retrying
+from liftbridge.util.prometheus import MetricFamilies
+
+
+class LeadershipService(BaseServerService):
+    """The service for changes of the partitions' leaders.
+
+    Attributes:
+        standbys: keeps the standbys of followers aligned with their leaders.
+        transfer: moves leaderships to other servers.
+        local: the callbacks through which the controller queries the replicas.
+    """
+
+    def __init__(self, services: ServiceRegistry) -> None:
+        controller = services[ClusterService].controller
+        replication = services[ReplicationService]
+        replicator = replication.replicator
+        partitions = services[PartitionService]
+        self._cluster = cluster = services[ClusterService].cluster
+        self._replicas = replicas = partitions.replicas
+        self._health = services[HealthService]
+        self._failover = services[FailoverService]
+        self.standbys = StandbyCoordinator(
+            services[ClusterService],
+            services[ConnectionService].streams,
+            replication.held_messages,
+            replicas,
+            partitions.intakes,
+            partitions.restorer,
+        )
+        self.transfer = LeadershipTransfer(
+            controller,
+            replicas,
+            self.standbys,
+            replicator.led,
+            replication.held_messages,
+            partitions.publisher.published,
+            services[ConnectionService].streams,
+            cluster.requests,
+            SuccessorChooser(controller, replicas, replication.repairer, cluster.requests, self._is_yielding),
+        )
+        self.local = LocalPartitionCallbacks(
+            replicas.positions,
+            self.transfer.change_leaders,
+            hand_over_all=replicator.hand_over_all,
+            resume_acks=replicator.resume_acks,
+            safe_successors=replicator.departure.safe_successors,
+            stalled_leaders=lambda: replication.stalled_leaders.stalled,
+            are_proven_complete=lambda: replicas.proven,
+            write_counters=lambda: (
+                replicas.counts.messages_received,
+                replicator.other_appends,
+            ),
+        )
+
+    def _is_yielding(self) -> bool:
+        return not self._cluster.is_running or self._cluster.sessions.state.is_yielding
+
+    async def start(self) -> None:
+        self.tasks.start_soon(retrying, "standby", self.standbys.run)
+        self.tasks.start_soon(retrying, "repair", self.transfer.pass_on_incomplete)
+        self.tasks.start_soon(retrying, "replication", partial(step_aside, self._failover, self.transfer))
+        self.tasks.start_soon(
+            retrying, "cut_off", partial(mark_cut_off, self._replicas, self._cluster, self._health)
+        )
+
+    def add_metrics(self, metrics: MetricFamilies) -> None:
+        text = "Followers that listen on NATS, and hold all plain messages that their log lacks."
+        metrics.gauge("standby_partitions", text, self.standbys.complete_count)
+        metrics.gauge("standby_bytes", "Memory in use for those messages.", self.standbys.intakes.memory.used)
