@@ -1,11 +1,11 @@
 """Conditions and reads of keys stay exact across failovers, restarts and upgrades."""
 
 from contextlib import suppress
+from unittest.mock import AsyncMock, patch
 
 import pytest
 import trio
 from virtual_cluster import calls, servers
-from virtual_cluster.moments import create_unfinished_upgrade
 from virtual_cluster.raw_rpc import NO_FORWARDING, CallEndedError, call
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.side_streams import start_mirror
@@ -13,6 +13,7 @@ from virtual_cluster.steps import KEY, STREAM, elect, prepare, until, wait_healt
 
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.keys.keying import FENCE_INTERVAL
+from liftbridge.broker.mirrors.state_copier import MirrorStateCopier
 from liftbridge.client import AckPolicy, ConflictError, LiftbridgeError, Move
 from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.protocol.keys import partition_of_key
@@ -70,12 +71,10 @@ async def test_repeating_an_interrupted_edit_finds_the_key_that_it_missed(cluste
             await client.cluster.edit_stream(STREAM, keyed=True)
 
 
-@pytest.mark.parametrize(
-    ("ending", "upgrade"), [("finishes", "done"), ("dies", "done"), ("finishes", "open")]
-)
+@pytest.mark.parametrize("ending", ["finishes", "dies"])
 @pytest.mark.parametrize("stray", ["before-the-fence", "never"])
 @scenario
-async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray, ending, upgrade):
+async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray, ending):
     async def edit():
         with suppress(CallEndedError, ConnectionResetError):
             await call(editor, "EditStream", stream=STREAM, settings={"keyed": True, "compression": "lz4"})
@@ -96,8 +95,6 @@ async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray,
         with cluster.inside(editor) as services:
             return services[ClusterService].controller.state.stream(STREAM)
 
-    if upgrade == "open":
-        create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", level=6)
     await servers.form_quiet(cluster)
     ended = trio.Event()
     async with cluster.client() as client:
@@ -113,9 +110,8 @@ async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray,
     if stray == "before-the-fence":
         await misplace(1)
     await next_scan(second, first)
-    assert stream().key_fence if upgrade == "done" else stream().settings.keyed
-    refusal = "belongs to another partition" if upgrade == "done" else "keeps this key in partition 1"
-    with pytest.raises(LiftbridgeError, match=refusal):
+    assert stream().key_fence
+    with pytest.raises(LiftbridgeError, match="belongs to another partition"):
         await misplace(0)
     if ending == "dies":
         cluster.kill(editor)
@@ -129,7 +125,7 @@ async def test_stream_becomes_keyed_only_without_a_misplaced_key(cluster, stray,
     if (stray, ending) == ("never", "finishes"):
         assert (settings.keyed, settings.compression) == (True, "lz4")
     else:
-        assert (settings.keyed, settings.compression) == (None, None if upgrade == "done" else "lz4")
+        assert (settings.keyed, settings.compression) == (None, None)
         await trio.sleep(1)
         await misplace(0)
 
@@ -226,19 +222,18 @@ async def test_conditions_hold_after_the_files_of_the_index_were_harmed(cluster)
 
 
 @scenario
-async def test_mirror_copies_no_append_until_its_upgrade_lets_it_become_keyed(cluster):
+async def test_mirror_copies_no_append_until_it_has_become_keyed(cluster):
     await servers.form_quiet(cluster, size=1)
     await prepare(cluster, "s1")
     mirror = cluster.another()
-    create_unfinished_upgrade(mirror.machine("m1").disk.directory, "m1", level=5)  # has no keyed streams
     await start_mirror(cluster, mirror=mirror)
-    async with cluster.client() as source, mirror.client() as client:
+    async with cluster.client() as source:
         await calls.messages("m1", NEWEST + 1)
-        await source.cluster.edit_stream(STREAM, keyed=True)
-        await source.append(STREAM, KEY, [b"placed", b"paid"], after=NEWEST)
-        await servers.wait_log("m1", "has become keyed")
-        assert not servers.files_with(mirror, "m1", b"placed")
-        await client.cluster.finish_upgrade()
+        with patch.object(MirrorStateCopier, "poll", AsyncMock()):  # the settings are copied late
+            await source.cluster.edit_stream(STREAM, keyed=True)
+            await source.append(STREAM, KEY, [b"placed", b"paid"], after=NEWEST)
+            await servers.wait_log("m1", "has become keyed")
+            assert not servers.files_with(mirror, "m1", b"placed")
         copied = await calls.messages("m1", NEWEST + 3)
         assert [each.continued for each in copied[NEWEST:]] == [False, True, False]
 

@@ -1,8 +1,7 @@
 """The timeouts with which servers detect each other's failures, derived from `clustering.session.timeout`.
 
-The setting can differ between servers, because an operator changes it on one server at a time and older
-versions lack it. It therefore affects only how long a server waits for others, and never the timing that
-other servers rely on.
+The setting can differ between servers, because an operator changes it on one server at a time. It therefore
+affects only how long a server waits for others, and never the timing that other servers rely on.
 
 Invariants:
 - Heartbeats have the same intervals on every server, so they are frequent enough for every receiver.

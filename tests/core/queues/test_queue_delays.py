@@ -74,15 +74,6 @@ def test_due_job_passes_any_number_of_delayed_ones_in_little_memory():
     assert sum(map(len, leader.write().values())) < 3000
 
 
-def test_due_job_passes_delayed_ones_while_older_servers_may_read_the_state():
-    leader = Leader(501, max_open=100)
-    leader.queue.use_spans = False
-    leader.dues = dict.fromkeys(range(500), HOUR)
-    leader.open("w")
-    assert leader.deliver() == {"w": [500]}
-    assert not [name for name in leader.write() if name.startswith("span")]
-
-
 def test_due_job_passes_those_that_wait_for_a_retry():
     leader = Leader(500, max_open=100)
     call = leader.open("w")

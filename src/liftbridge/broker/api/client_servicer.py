@@ -63,7 +63,6 @@ from liftbridge.broker.stream_info.description import removed_until
 from liftbridge.broker.stream_info.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.broker.subscriptions.heartbeats import SubscriptionHeartbeats
 from liftbridge.broker.subscriptions.registry import SubscriptionRegistry
-from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.groups import check_ids
 from liftbridge.core.metadata.model import PartitionRecord, settings_of_request, subjects_of_request
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
@@ -295,7 +294,7 @@ class ApiServicer(PublishServicer):
             await self._groups.learn_epoch(consumer.groupId, consumer.groupEpoch)
         await self._learn_partition(input_message.stream, input_message.partition)
         partition = self._find(input_message.stream, input_message.partition)
-        keeps_paused = input_message.keepPaused and replicates_paused(self._controller.state.brokers.values())
+        keeps_paused = input_message.keepPaused
         reads_paused = keeps_paused and partition.metadata.paused
         async with self._replicas.runner.reading_paused(partition) if reads_paused else nullcontext():
             if input_message.resume and not reads_paused:

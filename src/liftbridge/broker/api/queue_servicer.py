@@ -23,7 +23,6 @@ from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.core.metadata.validation import shown
-from liftbridge.core.queues.stored import ORDER_LEVEL
 from liftbridge.net.rpc import (
     EncodedGrpcMessages,
     RpcFailedError,
@@ -80,8 +79,6 @@ class QueueServicer(queue_grpc.QueueServicer):
         if self._authorizer is not None:
             on_end = await self._authorizer.admit_first(request.context, requests[0], request.abort)
         try:
-            if requests[0].open.ordered:  # before forwarding, because an older leader would ignore the field
-                await self._queues.leaders.controller.require_level(ORDER_LEVEL, "ordered queues")
             local = partial(self._work, requests, input_messages, request)
             await self.forwarder.bidirectional(request, first, input_messages, local)
         finally:

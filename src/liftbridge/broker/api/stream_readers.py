@@ -171,10 +171,8 @@ class DescribeReadersHandler:
             report.sources.CopyFrom(sources)
 
     async def _add_queues(self, response: _Response, stream: str, partitions: Collection[int]) -> None:
-        try:
-            self._queues.check_usable()
-        except RpcFailedError:
-            return  # cursors are off or a server is too old, so there are no queues
+        if CURSORS_STREAM not in self._state.streams:
+            return  # cursors are off, so there are no queues
         reason = f"no answer within {QUEUES_TIMEOUT:g} seconds"
         with trio.move_on_after(QUEUES_TIMEOUT):
             try:

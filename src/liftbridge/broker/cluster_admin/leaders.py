@@ -35,10 +35,8 @@ from liftbridge.core.metadata.moves import (
 from liftbridge.core.metadata.operations import AddPartitionsOperation
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.removal import (
-    SHRINKING_LEVEL,
     hindrance,
     lack_of_brokers,
-    needs_shrinking_level,
     refusal,
     stranded,
 )
@@ -136,8 +134,6 @@ class ClusterAdmin:
         self, state: ClusterState, partitions: Iterable[PartitionKey], leader: str
     ) -> list[tuple[PlannedReplicaMove, ReplicaReassignment]]:
         """Return the moves that make a broker the preferred leader of the partitions that it can lead."""
-        if not state.permits(ReassignPartitionsOperation(())):
-            return []
         moves = []
         for where in partitions:
             stream = state.stream_by_id(where[0])
@@ -345,8 +341,6 @@ class ClusterAdmin:
             return ()
         await self._controller.refresh()
         state = self._controller.state
-        if needs_shrinking_level(broker, state.streams.values(), state.registry):
-            await self._controller.require_level(SHRINKING_LEVEL, "internal streams below the minimum ISR")
         given_up = await self._give_up_stranded(broker) if accept_loss else ()
         if stranded(broker, state.streams.values(), state.registry):
             raise refusal(broker, hindrance(broker, state.streams.values(), state.registry))

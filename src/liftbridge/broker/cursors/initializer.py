@@ -1,8 +1,7 @@
 """Initializes cursors that have no position yet, whichever servers lead the partitions of `__cursors`.
 
 A consumer may concurrently store a later position, which must not be overwritten. Only the leader of the
-cursor's partition can order the two, so other servers send it a request. Earlier versions do not support that
-request. With them, the position is published unconditionally, and may replace one that was just stored.
+cursor's partition can order the two, so other servers send it a request.
 
 Tests: tests/virtual/test_virtual_consumers.py.
 """
@@ -71,12 +70,9 @@ class CursorInitializer:
             elif response.late:
                 text = f"{leader} has not stored cursors within {RESPONSE_TIMEOUT:g} seconds"
                 raise rpc_error(Reason.INTERNAL, text)
-            elif response.lost or copied:  # a cluster with mirrors has no server that needs the fallback
+            else:
                 text = f"the leader of the cursors' partition ({leader or 'none'}) does not answer"
                 raise rpc_error(Reason.UNAVAILABLE, f"{text}: {response}")
-            else:
-                await self._cursors.put_all(cursor_id, positions)
-                return
 
     async def _answer(self, page: internal_pb2.CursorPage) -> internal_pb2.CursorPage:
         by_cursor: defaultdict[tuple[str, bool], dict[StreamPartition, int]] = defaultdict(dict)

@@ -1,8 +1,7 @@
 """Lists cursors across the cluster: the positions of consumer groups, or all cursors of a stream.
 
 Only the leader of a partition of `__cursors` knows the newest position of each cursor. Other servers request
-one page at a time, which bounds the size of responses and their memory. Servers of version 0.1 do not support
-these requests; the result then reports their partitions as missing.
+one page at a time, which bounds the size of responses and their memory.
 
 Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py.
 """
@@ -138,7 +137,7 @@ class ClusterCursorLister:
             return positions_pb2.CursorList(problem=f"no server leads {where}")
         page = await self._requests.ask(leader, LIST, query, PAGE_TIMEOUT)
         if isinstance(page, NoResponse):
-            what = "is too old or still starting" if page.declined else f"cannot be reached: {page}"
+            what = "is still starting" if page.declined else f"cannot be reached: {page}"
             return positions_pb2.CursorList(problem=f"{leader}, which leads {where}, {what}")
         return page
 

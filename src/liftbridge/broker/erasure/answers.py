@@ -11,7 +11,6 @@ from itertools import islice
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.partitions.maintenance.erased_ids import ids_without_keys
 from liftbridge.broker.partitions.maintenance.erased_keys import (
     emptied_keys,
     erased_key,
@@ -26,7 +25,6 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.erasures import ERASED_ID, MAX_AT_ONCE
-from liftbridge.core.metadata.features import DELETIONS_LEVEL
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.log import CorruptBatchError, Log, LogError
 from liftbridge.proto import internal_pb2
@@ -70,20 +68,12 @@ class ErasureRequestHandler:
         )
         try:
             plan.empty.extend(await trio.to_thread.run_sync(_empty_offsets, log, question.offsets))
-            if log.options.keyed and not self._controller.state.in_effect(DELETIONS_LEVEL):
-                plan.ids[:] = await trio.to_thread.run_sync(ids_without_keys, log, list(plan.ids))
             created = partition.stream.creation_ns
             plan.inherited = await trio.to_thread.run_sync(inherited_messages, log, question.offsets, created)
             if not question.skips_keys:
                 await trio.to_thread.run_sync(_check_keys, log, question.offsets, floor, plan)
         except (OSError, LogError):
             return internal_pb2.ErasurePlan()  # the log is closing or has failed, so the sender retries
-        # The leader has to refuse, because a sender that runs an earlier release ignores the keys.
-        if plan.keys and not plan.refusal and not self._controller.state.in_effect(DELETIONS_LEVEL):
-            plan.refusal = (
-                "erasing the newest message of a key needs a finished upgrade of the cluster; upgrade all "
-                "servers, and run `liftbridge cluster upgrade finish`"
-            )
         return plan
 
     async def _answer_key(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.KeyOffsets:

@@ -34,7 +34,6 @@ from liftbridge._log import hashes_of_key
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.erasure.answers import (
     ERASE_TIMEOUT,
     ERASURE_STATE,
@@ -59,7 +58,6 @@ from liftbridge.core.metadata.erasures import (
     keys_at,
     unrecorded_keys,
 )
-from liftbridge.core.metadata.features import DELETIONS_LEVEL, ERASED_IDS_LEVEL, check_level
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.pausing import named_partition
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
@@ -105,7 +103,6 @@ class EraseHandler:
     """The handler of erasure requests from operators, restores and mirrors."""
 
     def __init__(self, services: ServiceRegistry) -> None:
-        self._config = services.config
         self._controller = services[ClusterService].controller
         self._requests = services[ClusterService].cluster.requests
         self._pausing = services[PartitionService].pausing
@@ -214,9 +211,6 @@ class EraseHandler:
         if found is not None and offsets:
             plan.keys.append(erased_key(request.key, offsets[-1]))
         stream, metadata = self._resolve(request)
-        if partition_settings(self._config, stream).log.compact and not self._finds_keys(metadata, plan):
-            feature = "erasing in a compacted partition whose leader runs an earlier release"
-            await self._controller.require_level(DELETIONS_LEVEL, feature)
         operation = await self._operation(stream, metadata, offsets, plan)
         if found is not None:
             operation = replace(operation, whole_keys=found.whole_key, leader_epoch=found.leader_epoch)
@@ -232,15 +226,8 @@ class EraseHandler:
         log_erasure(client, stream.name, metadata.id, offsets, context.peer)
         return plan.empty
 
-    def _finds_keys(self, metadata: PartitionRecord, plan: internal_pb2.ErasurePlan) -> bool:
-        """Return whether a plan is from a leader that looks for the values which an erasure would uncover."""
-        leader = self._controller.state.brokers.get(metadata.leader)
-        is_current = plan.leader_epoch == metadata.leader_epoch
-        return is_current and leader is not None and leader.feature_level >= DELETIONS_LEVEL
-
     async def _find_key(self, request: cluster_pb2.DeleteMessagesRequest, deadline: float) -> _FoundKey:
         """Search the replicas for a key. Raises MetadataError."""
-        await self._controller.require_level(DELETIONS_LEVEL, "erasing a key")
         if not request.HasField("partition"):
             stream = self._controller.state.stream(request.stream)
             request.partition = (
@@ -369,9 +356,6 @@ class EraseHandler:
         stream, metadata = self._resolve(request)
         state = self._controller.state
         where = f"partition {metadata.id} of stream {stream.name!r}"
-        # Fail before sending any request if a server of the cluster is too old.
-        operation = EraseMessagesOperation(stream.name, stream.stream_id, metadata.id, (), 0)
-        check_level(operation, state.feature_level, state.brokers.values())
 
         async def prepare(_: object) -> None:
             current = self._resolve(request)[1]
@@ -420,7 +404,6 @@ class EraseHandler:
             states = await self._states(stream, metadata, (), 0)
         confirmed = min((state.confirmed for state in states.values()), default=0)
         keeps_history = self._controller.state.in_effect(FeatureLevel.ERASURE_HISTORY)
-        ids = ids_at(plan.ids, offsets) if self._controller.state.in_effect(ERASED_IDS_LEVEL) else ()
         return EraseMessagesOperation(
             stream.name,
             stream.stream_id,
@@ -429,7 +412,7 @@ class EraseHandler:
             plan.leader_epoch,
             confirmed,
             tuple(states),
-            ids,
+            ids_at(plan.ids, offsets),
             keys_at(plan.keys, offsets),
             keeps_earlier=keeps_history,
             inherited=plan.inherited if keeps_history else b"",

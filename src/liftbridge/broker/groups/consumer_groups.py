@@ -96,8 +96,9 @@ class ConsumerGroupManager:
         Arguments:
             instance: distinguishes this process from others with the same consumer id.
             replace: whether to replace an existing member with the same consumer id.
-            handover_timeout_ms: makes the member cooperative, unless an upgrade is unfinished.
+            handover_timeout_ms: makes the member cooperative.
             work_timeout_ms: how much longer than the consumer timeout a silent member keeps its partitions.
+                It is ignored until an upgrade from 0.7.0 is finished.
 
         Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, INTERNAL.
         """
@@ -117,14 +118,10 @@ class ConsumerGroupManager:
             nonlocal seen_join_index
             seen_join_index = join_index()
             replaced = seen_join_index if replace and not has_joined() else 0
-            basic = group_id, consumer_id, stream_names, self._election.choose()
-            versions = (
-                JoinGroupOperation(*basic, instance, replaced, handover_timeout_ms, work_timeout_ms),
-                JoinGroupOperation(*basic, instance, replaced, handover_timeout_ms),
-                JoinGroupOperation(*basic, instance, replaced),
-                JoinGroupOperation(*basic),  # the oldest servers reject an existing member
-            )
-            return next(filter(self._state.permits, versions))
+            coordinator = self._election.choose()
+            basic = group_id, consumer_id, stream_names, coordinator, instance, replaced, handover_timeout_ms
+            join = JoinGroupOperation(*basic, work_timeout_ms)
+            return join if self._state.permits(join) else JoinGroupOperation(*basic)
 
         if instance:
             check_ids(instance=instance)

@@ -27,7 +27,6 @@ from liftbridge.broker.cursors.store import NO_POSITION, CursorStore
 from liftbridge.broker.groups.starts import StreamStart
 from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.features import supported_level
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.net.rpc import RpcFailedError
@@ -39,8 +38,6 @@ from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
 # A delayed start lies this long before the subscription, because clocks differ, and because a message gets
 # its timestamp before its ack, with a failover between them at worst.
 DELAYED_START_MARGIN_NS = 10 * 10**9
-# From this feature level on, servers list their cursors and search by time for other servers.
-_LISTING_LEVEL = 3
 _COUNT_CURSOR = 0
 _TIME_CURSOR = 1
 _AT_THE_END = (api_pb2.NEW_ONLY, api_pb2.LATEST)
@@ -66,8 +63,7 @@ class GroupStartPositionWriter:
     @property
     def is_supported(self) -> bool:
         """Whether this cluster can store starts at all."""
-        state = self._state
-        return CURSORS_STREAM in state.streams and supported_level(state.brokers.values()) >= _LISTING_LEVEL
+        return CURSORS_STREAM in self._state.streams
 
     async def store(self, group: str, starts: Mapping[str, StreamStart]) -> list[str]:
         """Try once to store what is missing, and update `starts`. Returns why some are still missing."""

@@ -5,7 +5,6 @@
 3. One operation applies the whole edit, provided that this fence still stands.
 
 Invariant: an edit that fails or is interrupted changes no setting. The controller lifts abandoned fences.
-Until an upgrade from version 0.5 is finished there is no fence, so the last scan follows the edit.
 
 Tests: tests/system/server/test_server_keys.py, tests/virtual/test_virtual_keyed_streams.py.
 """
@@ -23,8 +22,7 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.features import KEY_FENCE_LEVEL
-from liftbridge.core.metadata.model import StreamRecord, StreamSettings
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import EditStreamOperation, FenceKeysOperation
@@ -62,14 +60,10 @@ class StreamKeying:
         checked = dict[int, int]()
         await controller.require_level(operation.level, "keyed streams")
         if stream.settings.is_keyed:
-            await self._check(stream, checked)  # an interrupted edit without a fence may have missed a key
+            await self._check(stream, checked)  # version 0.5 had no fence, and may have missed a key
             return await controller.change(edit)
         for _ in range(2):  # the first scan may take long, and the second leaves little for the last
             await self._check(stream, checked)
-        if controller.state.usable_level < KEY_FENCE_LEVEL:
-            result = await controller.change(edit)
-            await self._check_or_undo(controller.state.stream(stream.name), checked)
-            return result
         fenced = await controller.propose(FenceKeysOperation(stream.name, stream.stream_id))
         assert isinstance(fenced, StreamRecord), fenced
         try:
@@ -78,22 +72,6 @@ class StreamKeying:
         except BaseException:
             with trio.CancelScope(shield=True):
                 await self._lift(fenced)
-            raise
-
-    async def _check_or_undo(self, stream: StreamRecord, checked: dict[int, int]) -> None:
-        """Check a stream that has become keyed without a fence, and reset that setting if it fails."""
-        try:
-            await self._check(stream, checked)
-        except BaseException as error:
-            undo = EditStreamOperation(stream.name, stream.stream_id, StreamSettings(), ("keyed",))
-            with trio.CancelScope(shield=True), trio.move_on_after(LEADER_TIMEOUT), suppress(MetadataError):
-                await self._controller.propose(undo)
-            if (
-                isinstance(error, MetadataError)
-                and self._controller.state.stream(stream.name).settings.is_keyed
-            ):
-                text = f"{error.text}; the edit could not be undone, so repeat it before you rely on the keys"
-                raise MetadataError(error.reason, text) from error
             raise
 
     async def lift_abandoned_fences(self) -> None:

@@ -226,7 +226,7 @@ class MirrorMessageCopier:
     async def _keep_start(self, call: GrpcClientCall) -> None:
         """Before the first message, record which deletions of the source the mirror never needs."""
         state = ReaderState.decode(call.leading.get(STATE_HEADER, ""))
-        if state and state.clean_at_start and not self._target.next_offset and self._target.tracks_deletions:
+        if state and state.clean_at_start and not self._target.next_offset:
             await self._target.keep(MirrorDivergenceResult(self._number, clean_at_start=state.clean_at_start))
 
     async def _subscribe(
@@ -247,7 +247,7 @@ class MirrorMessageCopier:
             forCopy=True,
         )
         target = self._target
-        if target.next_offset and target.tracks_deletions and target.partition.settings.log.compact:
+        if target.next_offset and target.partition.settings.log.compact:
             # The call begins at the anchor, but the mirror has all deletions up to its end.
             clean = max(target.mirror().check_of(self._number).clean_at_start, target.next_offset)
             request.readerState = ReaderState(clean).encode()
@@ -383,7 +383,7 @@ class MirrorMessageCopier:
             raise MirrorError(
                 PartitionProblemCause.MIRROR_STOPPED,
                 "the source has become keyed, and the mirror has not adopted that setting yet",
-                "if `liftbridge cluster status` shows an upgrade of this cluster, finish it",
+                "the mirror continues by itself once it has copied the settings",
             )
 
     async def _skip_to(self, reading: _SourceSubscription, offset: int, *, removed: bool) -> None:

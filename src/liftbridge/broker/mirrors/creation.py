@@ -26,7 +26,6 @@ from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.client import Client
 from liftbridge.client.errors import LiftbridgeError
-from liftbridge.core.metadata.features import STREAM_STATE_LEVEL
 from liftbridge.core.metadata.mirrors import mirror_of
 from liftbridge.core.metadata.model import (
     OWN_SUBJECTS,
@@ -176,10 +175,8 @@ class MirrorCreator:
         own_subject = subject or ("" if name == description.name else name)
         if not subject and name.endswith(DEAD_LETTER_SUFFIX):
             own_subject = moved_subject(description, name, self._controller.namespace) or own_subject
-        followed = None
-        if self._controller.state.in_effect(STREAM_STATE_LEVEL):
-            own = {*overrides.given(), *([OWN_SUBJECTS] if own_subject else [])}
-            followed = MirrorSyncState(subjects, frozenset(own), all_state=description.has_all_state)
+        own = {*overrides.given(), *([OWN_SUBJECTS] if own_subject else [])}
+        followed = MirrorSyncState(subjects, frozenset(own), all_state=description.has_all_state)
         # Count servers that are down too, so that an outage does not permanently reduce the replica count.
         servers = self._controller.catalog.planned_broker_count
         return _MirrorDefinition(
@@ -194,12 +191,7 @@ class MirrorCreator:
 
     def _warnings(self, name: str, exported: ExportedStream) -> Iterator[str]:
         """Yield a warning for each kind of data that a mirror in this cluster would not copy."""
-        if not self._controller.state.in_effect(STREAM_STATE_LEVEL):
-            yield (
-                "until the upgrade of this cluster is finished, the mirror copies only messages, and no "
-                "positions, queues, erasures or later settings; see `liftbridge cluster status`"
-            )
-        elif CURSORS_STREAM not in self._controller.state.streams and exported.has_consumers:
+        if CURSORS_STREAM not in self._controller.state.streams and exported.has_consumers:
             yield (
                 "this cluster has no cursors, so the mirror copies no positions and no queues; "
                 f"{ENABLE_CURSORS_ADVICE}"

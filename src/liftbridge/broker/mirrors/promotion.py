@@ -34,7 +34,6 @@ from liftbridge.broker.mirrors.target import CopyingStoppedError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.features import STREAM_STATE_LEVEL
 from liftbridge.core.metadata.mirror_operations import PromoteMirrorOperation, StopMirrorOperation
 from liftbridge.core.metadata.mirrors import mirror_of
 from liftbridge.core.metadata.model import MirrorSyncState, PartitionKey, StreamRecord
@@ -148,7 +147,7 @@ class MirrorPromoter:
         With a deadline, retry until then and raise MetadataError if that fails, unless the
         failure is permanent.
         """
-        if not self._controller.state.in_effect(STREAM_STATE_LEVEL) or self._current(stream).mirror is None:
+        if self._current(stream).mirror is None:
             return internal_pb2.MirrorStateResult()
 
         def is_final(result: internal_pb2.MirrorStateResult) -> bool:

@@ -42,12 +42,10 @@ from liftbridge.broker.partition_health import (
     PartitionProblemCause,
 )
 from liftbridge.core.metadata.erasures import MAX_AT_ONCE
-from liftbridge.core.metadata.features import STREAM_STATE_LEVEL
 from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
 from liftbridge.core.metadata.mirrors import edit_for
 from liftbridge.core.metadata.model import OWN_SUBJECTS, MirrorSyncState, StreamRecord, StreamSettings
 from liftbridge.core.metadata.validation import CURSORS_STREAM, check_more_subjects
-from liftbridge.core.queues.stored import ORDER_LEVEL
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.feature_levels import FeatureLevel
@@ -127,7 +125,7 @@ class MirrorStateCopier:
         """Copy the current state of the source, and set `failure`. Raises CopyingStoppedError."""
         async with self._polling:
             stores = self._services.stores
-            if stores is None or not self._controller.state.in_effect(STREAM_STATE_LEVEL):
+            if stores is None:
                 return
             try:
                 async with self._services.sources.stream(self._target.mirror()) as source:
@@ -209,9 +207,7 @@ class MirrorStateCopier:
         self._check_limits(exported)
 
     def _can_store(self, item: State) -> bool:
-        if item.erasure_history.keys:
-            return self._controller.state.in_effect(FeatureLevel.ERASURE_HISTORY)
-        return not item.queue.ordered or self._controller.state.in_effect(ORDER_LEVEL)
+        return not item.erasure_history.keys or self._controller.state.in_effect(FeatureLevel.ERASURE_HISTORY)
 
     def _followed(self, exported: ExportedStream) -> MirrorSyncState:
         """Return the mirror's stored `MirrorSyncState`, updated with the source's subjects and capabilities.

@@ -23,7 +23,6 @@ from liftbridge.broker.partitions.appended_copies import MAX_OFFSET_GAP, append_
 from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
-from liftbridge.core.metadata.features import DELETIONS_LEVEL
 from liftbridge.core.metadata.mirror_operations import RecordMirrorCheckOperation
 from liftbridge.core.metadata.model import MirrorDivergenceResult, MirrorRecord
 from liftbridge.core.offset_ranges import OffsetRanges
@@ -76,11 +75,6 @@ class MirrorWriter:
     @property
     def next_offset(self) -> int:
         return self._data.log.next_offset
-
-    @property
-    def tracks_deletions(self) -> bool:
-        """Whether the metadata can record how far the source was compacted when the mirror began."""
-        return self._controller.state.in_effect(DELETIONS_LEVEL)
 
     @property
     def has_current_values(self) -> bool:

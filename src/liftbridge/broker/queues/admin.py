@@ -24,12 +24,11 @@ from liftbridge.broker.queues.leaders import error_status, or_status
 from liftbridge.broker.queues.queues import QueueManager, fence_of
 from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.broker.requests import BYTES, PeerRequest
-from liftbridge.core.metadata.features import check_support
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.core.queues import commands
 from liftbridge.core.queues.state import QueueState
-from liftbridge.core.queues.stored import FORMAT_LEVEL, HEAD, ORDER_LEVEL, decode
+from liftbridge.core.queues.stored import HEAD, decode
 from liftbridge.core.queues.table import Request
 from liftbridge.net.rpc import RpcFailedError, Status, rpc_error
 from liftbridge.net.rpc.errors import reason_of, relayed_error
@@ -62,13 +61,13 @@ _NEED_NO_STATE = (
     PartitionRequest.FORGET_LOST,
     PartitionRequest.RESUME,
 )
-# These requests write state that version 0.3 does not understand. The values name them in error messages.
-_NEW_FORMATS = {
-    PartitionRequest.RETRY_JOB: "retrying a single job",
-    PartitionRequest.DROP_JOB: "dropping a single job",
-    PartitionRequest.PAUSE: "pausing a queue",
-    PartitionRequest.SEEK: "moving a queue",
-}
+# Requests that load a queue in order to change it, which ends the copying of a mirror's queue.
+_NEED_OWN_QUEUE = (
+    PartitionRequest.RETRY_JOB,
+    PartitionRequest.DROP_JOB,
+    PartitionRequest.PAUSE,
+    PartitionRequest.SEEK,
+)
 
 
 class QueueAdmin:
@@ -77,16 +76,15 @@ class QueueAdmin:
     def __init__(self, queues: QueueManager) -> None:
         self._queues = queues
         self._leaders = queues.leaders
-        self.check_usable = queues.check_usable
         self._leaders.serve(DESCRIBE, self._answer_describe)
         self._leaders.serve(CHANGE, self._answer_change)
 
     async def names(self, stream: str = "", group: str = "") -> list[tuple[str, str]]:
         """Return the streams and groups of the queues that match. An empty name matches all."""
-        self._queues.check_usable()
         store = self._queues.store
+        cursors = store.cursors()
         queue_names = set()
-        for number in [store.partition_of(stream)] if stream else range(len(store.cursors().partitions)):
+        for number in [store.partition_of(stream)] if stream else range(len(cursors.partitions)):
             queue_names |= {(name.stream, name.group) for name in await store.names(number, stream)}
         if any(name not in self._leaders.state.streams for name, _ in queue_names):
             await self._leaders.refresh()
@@ -123,8 +121,7 @@ class QueueAdmin:
 
     async def order_warnings(self, stream: str) -> list[str]:
         """Return what an operator who adds partitions to a stream has to know about its ordered queues."""
-        state = self._leaders.state
-        if CURSORS_STREAM not in state.streams or not state.in_effect(ORDER_LEVEL):
+        if CURSORS_STREAM not in self._leaders.state.streams:
             return []
         subjects = ["the stream may have an ordered queue (its queues could not be read)"]
         with trio.move_on_after(2 * DESCRIBE_TIMEOUT), suppress(RpcFailedError, MetadataError):
@@ -249,7 +246,6 @@ class QueueAdmin:
             text = f"stream {shown(stream)} has no queue {shown(group)}; `liftbridge queue list` shows all"
             raise rpc_error(Reason.QUEUE_NOT_FOUND, text)
         numbers = chosen_partitions(self._leaders.state.stream(stream), partitions)
-        await self._check_level(kind, dry_run=getattr(request, "dry_run", False))
         done: list[Answer] = []
         failed: dict[int, Status] = {}
         limiter = trio.Semaphore(PARTITIONS_AT_ONCE)
@@ -276,12 +272,6 @@ class QueueAdmin:
             raise relayed_error(first.int_value, f"{text}: {first.status_message}", reason_of(first))
         return done
 
-    async def _check_level(self, kind: PartitionRequest.Kind, *, dry_run: bool) -> None:
-        if kind in _NEW_FORMATS and not dry_run:
-            await self._leaders.controller.require_level(FORMAT_LEVEL, _NEW_FORMATS[kind])
-        elif kind > PartitionRequest.DELETE:
-            check_support(FORMAT_LEVEL, self._leaders.state.brokers.values(), "this call for queues")
-
     async def _answer_change(self, request: PartitionRequest) -> bytes:
         return (await self._change_partition(request)).SerializeToString()
 
@@ -293,7 +283,7 @@ class QueueAdmin:
         if kind not in PartitionRequest.Kind.values():
             raise rpc_error(Reason.UNIMPLEMENTED, f"this server does not know request {kind} for queues")
         key = name.stream, name.partition, name.group
-        if kind in _NEW_FORMATS and self._leaders.state.stream(name.stream).mirror is not None:
+        if kind in _NEED_OWN_QUEUE and self._leaders.state.stream(name.stream).mirror is not None:
             # These changes would load the queue, and a loaded queue no longer receives updates from the
             # mirror's source. So allow them only if a worker has already started to use the queue in this
             # cluster.

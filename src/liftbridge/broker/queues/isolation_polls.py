@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable
 
 from liftbridge.broker.queues.leaders import PartitionLeaderClient, is_final, or_status
 from liftbridge.broker.requests import PeerRequest
-from liftbridge.core.queues.stored import FORMAT_LEVEL
 from liftbridge.net.rpc import Status
 from liftbridge.proto import queue_state_pb2 as pb
 
@@ -37,17 +36,15 @@ class WorkerIsolationCoordinator:
 
         Returns the workers that may still hold jobs from those partitions.
         """
-        state = self._leaders.state
-        stream = state.streams.get(name.stream)
-        # Skip partitions that have no leader, or whose leader's version does not support these polls. Waiting
-        # for them would mean that no suspect job is ever confirmed to have run alone.
-        able = {each.id for each in state.brokers.values() if each.feature_level >= FORMAT_LEVEL}
+        stream = self._leaders.state.streams.get(name.stream)
+        # Skip partitions that have no leader. Waiting for them would mean that no suspect job is ever
+        # confirmed to have run alone.
         responses = await self._leaders.requests.ask_leaders(
             name.stream,
             [
                 each.id
                 for each in (stream.partitions if stream else ())
-                if each.leader in able and each.id != name.partition
+                if each.leader and each.id != name.partition
             ],
             ISOLATE,
             lambda partitions: pb.IsolationPoll(name=name, workers=workers, partitions=partitions),

@@ -27,8 +27,6 @@ from liftbridge.broker.queues.running import QueueDependencies, RunningQueue, no
 from liftbridge.broker.queues.store import Erase, QueueStateStore
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
-from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.features import QUEUES_LEVEL
 from liftbridge.core.metadata.model import PartitionRecord, is_unfinished
 from liftbridge.core.metadata.operations import DeleteStreamOperation
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
@@ -67,7 +65,7 @@ class QueueManager:
         self.max_open = services.config.queues.max_open_jobs
         self.dead_letters = DeadLetterStore(services.config, self.leaders)
         polls = WorkerIsolationCoordinator(self.leaders, self._reserve_workers)
-        self._services = QueueDependencies(self.leaders.state, self.store, self.dead_letters, polls)
+        self._services = QueueDependencies(self.store, self.dead_letters, polls)
         self._config = services.config
         self._max_metrics = services.config.http.metrics_max_partitions
         self._tasks = tasks
@@ -80,17 +78,6 @@ class QueueManager:
         self.leaders.controller.subscribe(self._on_operation, self._on_snapshot)
         tasks.start_soon(retrying, "queue", self._refresh_regularly)
 
-    def check_usable(self) -> None:
-        """Raise FAILED_PRECONDITION if cursors are disabled or a server is too old to store queue state."""
-        self.store.cursors()
-        for broker in self.leaders.state.brokers.values():
-            if broker.feature_level < QUEUES_LEVEL and broker.state is not BrokerState.REMOVED:
-                raise rpc_error(
-                    Reason.FAILED_PRECONDITION,
-                    f"broker {broker.id!r} runs a version of liftbridge that has no queues; start a newer "
-                    "one there first",
-                )
-
     async def get(self, key: QueueKey, *, create: bool, new_only: bool = False) -> RunningQueue | None:
         """Return a queue in a locally led partition, loading it if necessary. None if it does not exist."""
         while (queue := self._running.get(key)) is None or not queue.runs:
@@ -102,7 +89,7 @@ class QueueManager:
     async def _load(self, key: QueueKey, *, create: bool, new_only: bool) -> None:
         if delay := remaining_backoff("queue", _subject(key)):
             await trio.sleep(delay)
-        self.check_usable()
+        self.store.cursors()  # refuses the call if cursors are off
         if self._stopping:
             raise _stopping()
         if key[0] in RESERVED_NAMES:
@@ -115,8 +102,6 @@ class QueueManager:
                 f"the name of stream {shown(key[0])} is too long to add {DEAD_LETTER_SUFFIX} for dead letters"
             )
         partition, leader_role = await self.leaders.led_partition(*key[:2])
-        if create:
-            await self.leaders.controller.require_level(QUEUES_LEVEL, "work queues")
         fence = fence_of(partition, key[2])
         if not await self._may_load(partition, fence, create=create):
             return
@@ -247,7 +232,6 @@ class QueueManager:
     async def _refresh_regularly(self) -> None:
         while True:
             with _refreshing(None):
-                self.check_usable()
                 await self._load_all()
             described = {}
             for queue in self.loaded():

@@ -36,14 +36,12 @@ from liftbridge.broker.queues.dead_letters import DeadLetterStore
 from liftbridge.broker.queues.isolation_polls import WorkerIsolationCoordinator
 from liftbridge.broker.queues.leaders import deposed
 from liftbridge.broker.queues.store import QueueStateStore
-from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import shown
 from liftbridge.core.queues.core import MAX_BEHIND_KEYS, MAX_DELAYED, QueueStateMachine
 from liftbridge.core.queues.delays import SECOND, due_time
 from liftbridge.core.queues.jobs import NO_LETTER
 from liftbridge.core.queues.reads import ReadKind, ReadPlan
 from liftbridge.core.queues.state import ClockReading, WorkerCallState
-from liftbridge.core.queues.stored import FORMAT_LEVEL
 from liftbridge.core.queues.table import Answer, Request
 from liftbridge.log import LogError
 from liftbridge.native._wire import jobs_in
@@ -72,7 +70,6 @@ def now() -> ClockReading:
 class QueueDependencies(NamedTuple):
     """The components that all running queues of a server share."""
 
-    cluster: ClusterState
     store: QueueStateStore
     dead_letters: DeadLetterStore
     polls: WorkerIsolationCoordinator
@@ -275,7 +272,6 @@ class RunningQueue:
         replica_log = self.partition.replica_log
         core = self.core
         core.end = replica_log.high_watermark + 1
-        core.use_spans = self._services.cluster.in_effect(FORMAT_LEVEL)
         core.isolation.partitions = len(replica_log.stream.partitions)
         core.trim(replica_log.start_offset, replica_log.metadata.purged)
 

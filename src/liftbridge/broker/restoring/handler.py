@@ -45,7 +45,6 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.stream_admin.editing import warn_about_overlap
 from liftbridge.broker.stream_info.offsets import Describe
 from liftbridge.broker.stream_info.settings import requested_settings
-from liftbridge.core.metadata.features import STREAM_STATE_LEVEL, check_usable
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import (
     StreamRecord,
@@ -56,7 +55,6 @@ from liftbridge.core.metadata.model import (
 from liftbridge.core.metadata.operations import SetStreamReadonlyOperation
 from liftbridge.core.metadata.pausing import no_such_partition
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
-from liftbridge.core.queues.stored import ORDER_LEVEL
 from liftbridge.log import LogError
 from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
@@ -161,21 +159,12 @@ class RestoreHandler:
                 f"stream {request.stream!r} has positions of consumers, and cursors are off in this cluster; "
                 f"{ENABLE_CURSORS_ADVICE}, or give --without-positions",
             )
-        response = cluster_pb2.PlanRestoreResponse(
+        return cluster_pb2.PlanRestoreResponse(
             definition=definition.SerializeToString(),
             replication_factor=self._replication_factor(definition),
             max_request_bytes=self._config.limits.request_max_bytes,
-            takes_ordered_queues=self._controller.state.in_effect(ORDER_LEVEL),
+            takes_ordered_queues=True,
         )
-        if request.has_queues:
-            state = self._controller.state
-            try:
-                check_usable(
-                    STREAM_STATE_LEVEL, state.usable_level, state.brokers.values(), "restoring queues"
-                )
-            except MetadataError as refusal:
-                response.queues_refusal = refusal.text
-        return response
 
     def _check(self, definition: api_pb2.CreateStreamRequest) -> None:
         if lack := self._replicas.lack_of_room(definition.partitions):
@@ -330,10 +319,6 @@ class RestoreHandler:
             for item in items:
                 if not item.HasField("cursor") and not 0 <= item.partition < len(stream.partitions):
                     raise no_such_partition(stream, item.partition)
-            if any(item.HasField("queue") for item in items):
-                await self._controller.require_level(STREAM_STATE_LEVEL, "restoring work queues")
-            if any(item.queue.ordered for item in items):
-                await self._controller.require_level(ORDER_LEVEL, "restoring ordered queues")
             await import_state(self._stores, stream, items)
         except DecodeError as error:
             raise invalid(f"the state cannot be decoded: {error}") from error
@@ -367,7 +352,7 @@ def stream_ids(restore_id: bytes) -> list[uuid.UUID]:
 def _check_restore(stream: StreamRecord, restore_id: bytes, created: int) -> None:
     """Raise ABORTED unless this restore created the stream.
 
-    Older servers assign a random UUID, in which case the creation time identifies the stream.
+    A restore without an id gets a random UUID, in which case the creation time identifies the stream.
     """
     is_random = stream.stream_id.version == 4
     if stream.stream_id not in stream_ids(restore_id) and not (is_random and stream.creation_ns == created):

@@ -12,7 +12,6 @@ from liftbridge.broker.cursors.listing import PAGE_SIZE, ClusterCursorLister
 from liftbridge.broker.cursors.store import CursorStore
 from liftbridge.broker.erasure.handler import EraseHandler
 from liftbridge.broker.queues.store import QueueStateStore
-from liftbridge.core.metadata.features import QUEUES_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
@@ -57,7 +56,7 @@ class ClusterStateStores:
             await self._missing_cursors.store(cursor_id, positions, copied=True)
 
     async def queue_names(self, stream: str) -> Sequence[queue_state_pb2.Name]:
-        if CURSORS_STREAM not in self.metadata.streams or self.metadata.usable_level < QUEUES_LEVEL:
+        if CURSORS_STREAM not in self.metadata.streams:
             return ()
         try:
             return await self._queues.names(self._queues.partition_of(stream), stream, LIST_TIMEOUT)

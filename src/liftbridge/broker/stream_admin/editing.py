@@ -308,8 +308,6 @@ class StreamAdmin:
         state = self._controller.state
         stream = state.stream(request.stream)
         limits = _limits_of(request, chosen_partitions(stream, request.partitions))
-        # Fail before sending any request if a server of the cluster is too old.
-        state.check(PurgeStreamOperation(stream.name, stream.stream_id, ()))
         positions = await self._plan(stream, limits)
         for position in positions:
             if position.error:

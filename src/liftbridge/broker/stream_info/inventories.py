@@ -20,7 +20,6 @@ from liftbridge.broker.partitions.reading.inventory import inventory_of_leader
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
-from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.log import LogError
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.cluster_pb2 import FetchInventoryRequest, FetchInventoryResponse
@@ -102,7 +101,7 @@ class InventoryCollector:
     ) -> None:
         if (partition := self._replicas.partition(name, number)) is None:
             return
-        opens_log = partition.metadata.paused and replicates_paused(self._state.brokers.values())
+        opens_log = partition.metadata.paused
         async with (
             self._replicas.runner.reading_paused(partition) if opens_log else nullcontext(partition) as leader
         ):

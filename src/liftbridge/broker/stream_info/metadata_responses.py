@@ -29,7 +29,6 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica, Rep
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.request_coalescing import CoalescedCall
-from liftbridge.core.metadata.features import NUMBERS_LEVEL
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.net.rpc import EncodedGrpcMessages
@@ -146,9 +145,7 @@ class MetadataResponseBuilder:
     def _describe_brokers(self, own: Address, network: int) -> bytes:
         """Encode the live brokers. This server is always included, because the client has reached it."""
         state = self._state
-        response = api_pb2.FetchMetadataResponse(
-            producerNumbers=state.feature_level >= NUMBERS_LEVEL, forwardsCalls=True
-        )
+        response = api_pb2.FetchMetadataResponse(producerNumbers=True, forwardsCalls=True)
         for broker, (host, port) in self._addresses(own, network).items():
             if broker != self._server_id and not state.brokers[broker].alive:
                 continue

@@ -111,7 +111,7 @@ class PartitionOffsetLookup:
         if isinstance(answer, NoResponse):
             text = (
                 f"{leader}, which leads partition {number} of stream {shown(name)}, cannot search by "
-                "time: it cannot be reached, or its version is too old; give an offset instead"
+                "time: it cannot be reached; give an offset instead"
             )
             raise MetadataError(Reason.FAILED_PRECONDITION, text)
         if answer.refusal:

@@ -55,15 +55,10 @@ class JobAssignment(NamedTuple):
 
 
 class QueueStateMachine(JobLeaseTracker):
-    """The state machine of a work queue in one partition.
-
-    The caller sets `use_spans` to whether delayed jobs may be stored as offset ranges (`spans.py`), which
-    requires that all servers support that format.
-    """
+    """The state machine of a work queue in one partition."""
 
     def __init__(self, state: QueueState, max_open: int, end: int, now: ClockReading) -> None:
         super().__init__(state, max_open, end, now)
-        self.use_spans = True
         self._read_factor = 1  # multiplies the read size; grows while reads find nothing to deliver
         self._begin = self._purged = 0
         # Jobs that workers hold, but that cannot own a key. Either the message is gone, or the queue became
@@ -304,7 +299,7 @@ class QueueStateMachine(JobLeaseTracker):
                 key = keys[index] if state.ordered else NO_KEY
                 if due and isinstance(due, int):
                     # A small number of delayed jobs is cheaper to keep in memory than to read again.
-                    many = self.use_spans and len(jobs.delayed) >= self.max_open // 10
+                    many = len(jobs.delayed) >= self.max_open // 10
                     if state.spans.offer(
                         offset, due, now.wall, eligible=many and not known and key == NO_KEY
                     ):

@@ -33,11 +33,6 @@ DEAD = "dead"
 PAGE = "page"
 SPAN = "span"
 BACKLOG = "backlog"
-# The feature level required to store ranges of delayed jobs, the paused flag, and individually retried or
-# dropped dead letters. Older servers would ignore these fields.
-FORMAT_LEVEL = 5
-# The feature level of ordered queues. Older servers would ignore the order, and skip the jobs in the backlog.
-ORDER_LEVEL = 7
 # The placeholder that is stored for a job's failure reason. The real reason may contain message content,
 # which must stay out of the queue state because erasing the message would not remove it there.
 UNKNOWN_REASON = "the reason is unknown: the leader changed before the dead letter was stored"

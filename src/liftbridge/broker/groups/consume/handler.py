@@ -23,7 +23,6 @@ from liftbridge.broker.groups.consume.leases import LeaseRenewer
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.periodic import Ticker
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.features import HANDOVER_LEVEL
 from liftbridge.net.rpc import RpcRequest
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
@@ -74,7 +73,6 @@ class ConsumeHandler:
             authorizer = self._access.authorizer
             if authorizer and (on_end := await authorizer.admit_first(request.context, first, request.abort)):
                 stack.callback(on_end)
-            await self._controller.require_level(HANDOVER_LEVEL, "the Consume call")
             if self._is_stopping:
                 raise stopping_error()
             member = _member_of(first.open)
