@@ -59,8 +59,8 @@ cdef class KeyTable:
     cdef void step_pending(self, BatchBuilder builder, int64_t base, int step) noexcept
 
 
-cdef class LogAppender:
-    cdef readonly object _state  # a LogAppendState
+cdef class LogWriterBase:
+    cdef readonly object _state  # a LogStateBase
     cdef readonly object sync_lock
     cdef public list unsynced
     cdef public bint used

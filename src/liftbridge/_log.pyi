@@ -358,7 +358,7 @@ class SyncThread:
     def taken(self) -> int: ...
     def end(self) -> list[int]: ...
 
-class LogAppendState:
+class LogStateBase:
     keys: KeyTable | None
     lock: Final[threading.Lock]
     failed: Exception | None
@@ -368,7 +368,7 @@ class LogAppendState:
     options: Any
     def is_full(self, size: int, timestamp: int) -> bool: ...
 
-class LogAppender:
+class LogWriterBase:
     _state: Any
     sync_lock: Final[threading.Lock]
     unsynced: list[Any]
@@ -380,7 +380,7 @@ class LogAppender:
     _next_checkpoint: int
     identity: Final[bytes]
     _ring: Final[WriteAheadRing | None]
-    def __init__(self, state: LogAppendState, identity: bytes) -> None: ...
+    def __init__(self, state: LogStateBase, identity: bytes) -> None: ...
     def append(self, builder: BatchBuilder, epoch: int = 0) -> int: ...
     def append_batches(self, received: ReceivedBatches, count: int) -> None: ...
     def begin_sync(self) -> int | None: ...
@@ -406,8 +406,8 @@ class WriteAheadRing:
     def begin_frame(self, logs: list[Any]) -> list[Any]: ...
     def end_frame(self, logs: list[Any], error: int) -> list[int | None]: ...
 
-class LogOffsets:
-    def __init__(self, state: LogAppendState, writer: LogAppender) -> None: ...
+class LogBase:
+    def __init__(self, state: LogStateBase, writer: LogWriterBase) -> None: ...
     @property
     def start_offset(self) -> int: ...
     @property
@@ -417,8 +417,8 @@ class LogOffsets:
     @property
     def last_epoch(self) -> int: ...
 
-class ActiveSegmentReader:
-    def __init__(self, state: LogAppendState, writer: LogAppender) -> None: ...
+class LogReaderBase:
+    def __init__(self, state: LogStateBase, writer: LogWriterBase) -> None: ...
     def read_frames(
         self,
         offset: int,
@@ -438,7 +438,7 @@ class ActiveSegmentReader:
         self, offset: int, epoch: int, max_bytes: int, nowait: bool
     ) -> tuple[bytes, list[tuple[int, int, int, int]]]: ...
 
-class FlushScheduler:
+class GroupCommitFlusherBase:
     counts: Final[list[int]]
     seconds: Final[float]
     _due: Final[dict[Any, float]]
@@ -452,7 +452,7 @@ class FlushScheduler:
     def __init__(self, read_cycle: object, progress: object, write_ahead: object) -> None: ...
     def request(
         self,
-        log: LogAppender,
+        log: LogWriterBase,
         done: Callable[[int], None],
         failed: Callable[[Exception], None],
         *,

@@ -195,7 +195,7 @@ TRACKER = "replication.followers.PartitionFollowerTracker"
 BUGS = {
     "queue-on-commit": Bug("queue", "queues.running.RunningQueue._on_commit", Features.work),
     "queue": Bug("queue", "queues.running.RunningQueue._tick", Features.work),
-    "watch": Bug("watch", "partitions.reading.live.PartitionReaders._send_reports", Features.watch),
+    "watch": Bug("watch", "partitions.reading.live.LiveReaderSet._send_reports", Features.watch),
     "mirror": Bug("mirror", "mirrors.copier.MirrorMessageCopier.__init__", Features.mirror),
     "group": Bug("group", "groups.expiry.MemberExpiry._remove", Features.lose_member),
     "cursors": Bug("call", "internal_streams.cursors.CursorStore.by_partition", Features.set_cursor),

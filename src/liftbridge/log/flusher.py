@@ -36,7 +36,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from liftbridge._log import PARALLEL_SYNCS, FlushScheduler, SyncThread, WriteAheadRing
+from liftbridge._log import PARALLEL_SYNCS, GroupCommitFlusherBase, SyncThread, WriteAheadRing
 from liftbridge.log.files import sync_data
 from liftbridge.net.poller import SocketPoller, current_poller
 from liftbridge.net.sockets import ReadCycle
@@ -55,7 +55,7 @@ _Requests = dict["LogWriter", _Callbacks]
 _Results = list[int | Exception | None]
 
 
-class GroupCommitFlusher(FlushScheduler):
+class GroupCommitFlusher(GroupCommitFlusherBase):
     """The group commit service, which runs the syncs of all logs in the process.
 
     Call `request` of the base class (`native/log/flusher.pxi`).

@@ -25,7 +25,7 @@ from liftbridge._log import (
     DeduplicationState,
     ErasedKeys,
     KeyTable,
-    LogOffsets,
+    LogBase,
 )
 from liftbridge.core.epochs import Epochs
 from liftbridge.core.offset_ranges import OffsetRanges
@@ -49,7 +49,7 @@ from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.writer import LogWriter
 
 
-class Log(LogOffsets):
+class Log(LogBase):
     """The commit log of one partition, created by `Log.open`.
 
     `scanned_bytes` is how much recovery had to scan, and `truncated_bytes` how much of an incomplete last

@@ -29,10 +29,10 @@ from liftbridge._log import (
     ATTRIBUTE_EXPIRY,
     CLOCK_TOLERANCE_NS,
     DEFAULT_READ_BYTES,
-    ActiveSegmentReader,
     ClockSkewPeriodTable,
     CorruptBatchError,
     KeyTable,
+    LogReaderBase,
     LogSegment,
     ReceivedBatches,
     RecordFilter,
@@ -70,7 +70,7 @@ partition). With a number, they are in `RecordBatch`es of at most that size, or 
 _Result = TypeVar("_Result")
 
 
-class LogReader(ActiveSegmentReader):
+class LogReader(LogReaderBase):
     """The read operations of one log. The base class has `read_frames` and `read_batches`.
 
     The lock `opening` is held while a sealed segment is opened, and while compaction or repair replaces

@@ -18,7 +18,7 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from pathlib import Path
 
-from liftbridge._log import DeduplicationState, ErasedKeys, LogAppendState, LogSegment
+from liftbridge._log import DeduplicationState, ErasedKeys, LogSegment, LogStateBase
 from liftbridge.log.clock import TimestampCorrector
 from liftbridge.log.errors import LogClosedError, LogFailedError, SegmentUnlinkedError
 from liftbridge.log.header import SegmentHeader
@@ -75,7 +75,7 @@ class SegmentSnapshot:
         return self.sealed[bisect_right(self.sealed, offset, key=lambda segment: segment.base_offset) - 1]
 
 
-class LogState(LogAppendState):
+class LogState(LogStateBase):
     """The state shared by the writer, the reader and the maintenance of one log.
 
     Attributes:

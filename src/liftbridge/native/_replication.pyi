@@ -117,7 +117,7 @@ class AckLimitTracker:
     def __init__(self, unclean: bool) -> None: ...
     def close(self) -> None: ...
 
-class LeaderSteadyState:
+class LeaderStateMachineBase:
     broker: str
     epoch: int
     epoch_start: int
@@ -153,7 +153,7 @@ class NoAction: ...
 
 NOTHING: Final[NoAction]
 
-class FollowerSteadyState:
+class FollowerStateMachineBase:
     epoch: int
     leader_start: int
     damaged: bool
@@ -189,7 +189,7 @@ class LinkOutput:
     def remove_sent(self) -> None: ...
     def close(self) -> None: ...
 
-class FollowerLinkEnd:
+class LinkToLeaderBase:
     def __init__(self, output: LinkOutput, window: int, max_payload: int) -> None: ...
     def send(self, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
     def forget(self, partition: LinkedPartition) -> None: ...
@@ -200,7 +200,7 @@ class _FetchReceiver(Protocol):
     def on_forgotten(self, partition: LinkedPartition) -> None: ...
     def on_room(self) -> None: ...
 
-class LeaderLinkEnd:
+class LinkToFollowerBase:
     broker: Final[str]
     receiver: _FetchReceiver
     turns: Final[CreditScheduler]
@@ -216,17 +216,17 @@ class FetchSession:
     partition: Final[LinkedPartition]
     number: Final[int]
 
-class SendCycle:
+class LedPartitionRegistryBase:
     lease: Any
     read_cycle: Any
     now: Callable[[], float]
     appended_bytes: int
     def check_isr(self, followers: Any) -> None: ...
 
-class BatchSender:
+class BatchSenderBase:
     held_back: Final[dict[LinkedPartition, None]]
     task_sleeps: bool
-    def __init__(self, link: LeaderLinkEnd, led: SendCycle) -> None: ...
+    def __init__(self, link: LinkToFollowerBase, led: LedPartitionRegistryBase) -> None: ...
     def on_fetch(self, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
     def on_room(self) -> None: ...
     def can_send(self) -> bool: ...
@@ -236,28 +236,28 @@ class BatchSender:
     def on_first_fetch(self, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
     def on_forgotten(self, partition: LinkedPartition) -> None: ...
 
-class FollowerSessions:
+class PartitionFollowerTrackerBase:
     _sessions: Final[dict[Any, FetchSession]]
     def __init__(
-        self, led: SendCycle, partition: object, key: object, machine: LeaderSteadyState
+        self, led: LedPartitionRegistryBase, partition: object, key: object, machine: LeaderStateMachineBase
     ) -> None: ...
     def offer(self) -> None: ...
     def has_more(self, session: FetchSession) -> bool: ...
     def send_batches(
         self, session: FetchSession, payload: bytes, described: list[tuple[int, int, int, int]]
     ) -> int: ...
-    def on_fetch(self, sender: BatchSender, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
-    def end_session(self, sender: BatchSender) -> FetchSession | None: ...
+    def on_fetch(self, sender: BatchSenderBase, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
+    def end_session(self, sender: BatchSenderBase) -> FetchSession | None: ...
     def _moved(self, before: int, now: float) -> None: ...
     def record_live_links(self) -> None: ...
 
-class BatchReceiver:
-    link: FollowerLinkEnd | None
+class ReplicaFetcherBase:
+    link: LinkToLeaderBase | None
     _linked: Any  # a LinkedPartition while there is a link
     _stopped: bool
     _asked_removals_end: int
     def __init__(
-        self, server: object, partition: object, listener: object, machine: FollowerSteadyState
+        self, server: object, partition: object, listener: object, machine: FollowerStateMachineBase
     ) -> None: ...
     def synced(self, offset: int) -> None: ...
     def _act(self, action: Any, message: Any) -> None: ...
@@ -267,7 +267,7 @@ class BatchReceiver:
 
 def may_be_read(partition: object, replica: bool) -> bool: ...
 
-class ScanProgress:
+class FilteredScanBase:
     only: RecordFilter
     reports: bool
     slow: bool
@@ -276,14 +276,14 @@ class ScanProgress:
     _timestamp: int
     def record_read(self, offset: int, next_offset: int, size: int, sent: object) -> None: ...
 
-class LiveReader:
+class LiveReaderBase:
     number: Final[int]
     def __init__(
         self,
-        readers: LiveReaderSet,
+        readers: LiveReaderSetBase,
         outlet: object,
         framing: bytes | int,
-        scan: ScanProgress | None,
+        scan: FilteredScanBase | None,
         *,
         replica: bool,
     ) -> None: ...
@@ -291,19 +291,19 @@ class LiveReader:
     def offset(self) -> int: ...
     def advance_to_shared(self) -> None: ...
 
-class LiveReaderSet:
-    unindexed: Final[dict[LiveReader, Any]]
-    watchers: Final[dict[LiveReader, Any]]
+class LiveReaderSetBase:
+    unindexed: Final[dict[LiveReaderBase, Any]]
+    watchers: Final[dict[LiveReaderBase, Any]]
     index: FilterIndex | None
     wants_reports: bool
     def __init__(self, partition: object, lease: object, now: Callable[[], float]) -> None: ...
     def add_sleeping(
-        self, reader: LiveReader, task: object, offset: int, end: int, is_watcher: bool
+        self, reader: LiveReaderBase, task: object, offset: int, end: int, is_watcher: bool
     ) -> None: ...
     def wake_all(self) -> None: ...
 
-class CommitCallbacks:
-    readers: LiveReaderSet | None
+class CommitWaitersBase:
+    readers: LiveReaderSetBase | None
     def committed(self) -> None: ...
     def _wake_task(self, task: Any, result: Any) -> None: ...
 
@@ -323,7 +323,7 @@ class UncommittedResponse:
     start: int | None
     committed: object
 
-class ResponseLedger:
+class ResponseQueueBase:
     records: Final[int]
     is_draining: bool
     _last_id: Final[int]
@@ -344,9 +344,11 @@ class ResponseLedger:
     def take_commits(self, messages: bytes) -> int: ...
     def _apply(self, commits: list[int]) -> None: ...
 
-class RecordSender:
+class PartitionFeedBase:
     _last: int
-    def __init__(self, responses: ResponseLedger, owned: object, fields: bytes, max_bytes: int) -> None: ...
+    def __init__(
+        self, responses: ResponseQueueBase, owned: object, fields: bytes, max_bytes: int
+    ) -> None: ...
     @property
     def room(self) -> int: ...
     def _may_send(self) -> bool: ...

@@ -2,7 +2,7 @@
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
-from liftbridge._log cimport LogAppender, BatchBuilder, DeduplicationState, KeyTable
+from liftbridge._log cimport LogWriterBase, BatchBuilder, DeduplicationState, KeyTable
 
 include "shared/fields.pxd"
 include "wire/bytes.pxd"

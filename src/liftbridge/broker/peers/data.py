@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import trio
 
-from liftbridge.native._replication import FollowerLinkEnd, LeaderLinkEnd
+from liftbridge.native._replication import LinkToFollowerBase, LinkToLeaderBase
 from liftbridge.net.sockets import ReadCycle
 
 from . import link_limits
@@ -21,7 +21,7 @@ from .link import PeerLink
 from .model import LEVEL, PeerLinkKind, ServerIdentity
 
 
-class LinkToLeader(FollowerLinkEnd, PeerLink):
+class LinkToLeader(LinkToLeaderBase, PeerLink):
     """The follower's end of a replication link."""
 
     kind = PeerLinkKind.DATA
@@ -30,13 +30,13 @@ class LinkToLeader(FollowerLinkEnd, PeerLink):
         self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle, window: int
     ) -> None:
         PeerLink.__init__(self, messages, other, read_cycle)
-        FollowerLinkEnd.__init__(self, self.output, window, link_limits.MAX_PAYLOAD_BYTES)
+        LinkToLeaderBase.__init__(self, self.output, window, link_limits.MAX_PAYLOAD_BYTES)
 
     def _add_periodic_records(self) -> None:
         self.return_credit()
 
 
-class LinkToFollower(LeaderLinkEnd, PeerLink):
+class LinkToFollower(LinkToFollowerBase, PeerLink):
     """The leader's end of a replication link. Its user must set `receiver` before it first waits."""
 
     kind = PeerLinkKind.DATA
@@ -50,7 +50,7 @@ class LinkToFollower(LeaderLinkEnd, PeerLink):
         level: int = LEVEL,
     ) -> None:
         PeerLink.__init__(self, messages, other, read_cycle)
-        LeaderLinkEnd.__init__(self, self.output, other.server_id, window, link_limits.QUANTUM)
+        LinkToFollowerBase.__init__(self, self.output, other.server_id, window, link_limits.QUANTUM)
         self._sends_clock = level >= 1
         self._due.set()  # a new leader may need the first echo for its lease
 

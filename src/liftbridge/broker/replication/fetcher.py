@@ -36,7 +36,7 @@ from liftbridge.core.replication.follower import (
 from liftbridge.core.replication.messages import FetchAcceptedResponse, ToFollower
 from liftbridge.log import LogError
 from liftbridge.log.files import is_disk_full
-from liftbridge.native._replication import BatchReceiver, LinkedPartition
+from liftbridge.native._replication import LinkedPartition, ReplicaFetcherBase
 
 RETRY_DELAY = 0.5
 # How often a follower that has more committed messages than its leader checks whether that was repaired.
@@ -64,7 +64,7 @@ class FetcherOwnerInterface(Protocol):
     def forget(self, fetcher: ReplicaFetcher) -> None: ...
 
 
-class ReplicaFetcher(BatchReceiver):
+class ReplicaFetcher(ReplicaFetcherBase):
     """Fetches the messages of one partition, in one leader epoch.
 
     The base class (`native/replication/fetching.pxi`) receives the leader's messages, appends its batches and

@@ -39,11 +39,11 @@ from liftbridge.core.replication.messages import (
 )
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
 from liftbridge.native._replication import (
-    BatchSender,
+    BatchSenderBase,
     FetchSession,
-    FollowerSessions,
+    LedPartitionRegistryBase,
     LinkedPartition,
-    SendCycle,
+    PartitionFollowerTrackerBase,
 )
 from liftbridge.net.poller import run_in_thread
 from liftbridge.net.sockets import ReadCycle
@@ -64,7 +64,7 @@ IMPAIRED_SEND_INTERVAL = 0.01
 logger = logging.getLogger("liftbridge.replication")
 
 
-class FollowerLink(BatchSender):
+class BatchSender(BatchSenderBase):
     """The leader's end of a replication link to one follower broker. Call `run`.
 
     Attributes:
@@ -167,7 +167,7 @@ class FollowerLink(BatchSender):
             self._led.count_catch_up(sent)
 
 
-class LedPartitionRegistry(SendCycle):
+class LedPartitionRegistry(LedPartitionRegistryBase):
     """All replicated partitions that this server leads, with their shared links and timers.
 
     Arguments:
@@ -193,7 +193,7 @@ class LedPartitionRegistry(SendCycle):
         self.throttle = CatchUpThrottle(fill_rate)
         self._other_appends = other_appends
         self.partitions: dict[PartitionKey, PartitionFollowerTracker] = {}
-        self.links: dict[FollowerLink, None] = {}
+        self.links: dict[BatchSender, None] = {}
         self._controller = controller
         self._max_lag = max_lag
         self.read_cycle = read_cycle
@@ -238,7 +238,7 @@ class LedPartitionRegistry(SendCycle):
 
     async def serve(self, link: LinkToFollower) -> None:
         """Serve a following broker until its link is lost."""
-        follower = FollowerLink(link, self)
+        follower = BatchSender(link, self)
         self.links[follower] = None
         try:
             await follower.run()
@@ -360,7 +360,7 @@ class LedPartitionRegistry(SendCycle):
                     followers.apply_metadata(followers.partition.metadata)
 
 
-class PartitionFollowerTracker(FollowerSessions):
+class PartitionFollowerTracker(PartitionFollowerTrackerBase):
     """The followers of one partition, in one leader epoch."""
 
     __slots__ = ("_repairing",)

@@ -41,7 +41,7 @@ from liftbridge.core.replication.messages import (
     LogView,
 )
 from liftbridge.core.replication.verdict import NO_LOSS, TruncationLoss, is_abandoned, judge_truncation
-from liftbridge.native._replication import NOTHING, AppendBatchesAction, FollowerSteadyState, NoAction
+from liftbridge.native._replication import NOTHING, AppendBatchesAction, FollowerStateMachineBase, NoAction
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ def sessions_of(broker_epoch: int) -> Iterator[int]:
     return count(broker_epoch << 24)
 
 
-class FollowerStateMachine(FollowerSteadyState):
+class FollowerStateMachine(FollowerStateMachineBase):
     """The replication state machine of a partition's follower.
 
     The base class (`native/replication/follower.pxi`) has the methods that run for each batch: `receive`,

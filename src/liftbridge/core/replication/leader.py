@@ -47,7 +47,7 @@ from liftbridge.core.replication.messages import (
     LogStartAheadResponse,
     LogView,
 )
-from liftbridge.native._replication import AckLimitTracker, FollowerProgress, LeaderSteadyState
+from liftbridge.native._replication import AckLimitTracker, FollowerProgress, LeaderStateMachineBase
 
 # During a handover, the other followers get this many seconds more than the first to copy the acked messages.
 STRAGGLER_TIMEOUT = 2.0
@@ -67,7 +67,7 @@ class SendPosition:
     last_epoch: int
 
 
-class LeaderStateMachine(LeaderSteadyState):
+class LeaderStateMachine(LeaderStateMachineBase):
     """The replication state machine of a partition's leader.
 
     The base class (`native/replication/leader.pxi`) has the methods that run for each batch: `handle_fetch`,

@@ -5,7 +5,7 @@
 # cases: new segments, closed files and errors.
 
 
-cdef class LogAppendState:
+cdef class LogStateBase:
     """The state of a log that an append needs: its active segment, size limits and failure flags."""
 
     cdef readonly object lock
@@ -67,20 +67,20 @@ cdef class LogAppendState:
         )
 
 
-cdef class LogAppender:
+cdef class LogWriterBase:
     """The fast path of appending to a log and syncing it.
 
     The subclass defines `_make_room`, `_appendable`, `_roll_full`, `_check_failed_write` and `_fail`.
     """
 
-    def __init__(self, LogAppendState state not None, bytes identity not None):
+    def __init__(self, LogStateBase state not None, bytes identity not None):
         self._state = state
         self.identity = identity
         self.sync_lock = threading.Lock()
         self.unsynced = []
 
     cdef int64_t next_offset(self) noexcept:
-        return (<LogAppendState> self._state).active.next_offset
+        return (<LogStateBase> self._state).active.next_offset
 
     @property
     def unsynced_bytes(self):
@@ -94,7 +94,7 @@ cdef class LogAppender:
         usable. Raises LogFailedError if the log has failed, and ValueError if the batch is empty, or if the epoch is
         older than the last one.
         """
-        cdef LogAppendState state = <LogAppendState> self._state
+        cdef LogStateBase state = <LogStateBase> self._state
         cdef LogSegment active
         cdef KeyTable keys
         cdef int64_t offset
@@ -131,7 +131,7 @@ cdef class LogAppender:
         Missing offsets before and between them are stored as gaps. Raises the errors of `append`. After an OSError, the
         batches before the failed write remain.
         """
-        cdef LogAppendState state = <LogAppendState> self._state
+        cdef LogStateBase state = <LogStateBase> self._state
         cdef LogSegment active
         cdef size_t at, stop
         cdef uint64_t before
@@ -169,7 +169,7 @@ cdef class LogAppender:
         Returns the descriptor, which stays open until the caller has synced it and called `end_sync`. Returns None if
         the caller has to use `sync` instead, because more work is needed or another sync is in progress.
         """
-        cdef LogAppendState state = <LogAppendState> self._state
+        cdef LogStateBase state = <LogStateBase> self._state
         if not self.sync_lock.acquire(False):
             return None
         with state.lock:
@@ -187,7 +187,7 @@ cdef class LogAppender:
 
     def end_sync(self, int error):
         """End a sync with the errno of the fdatasync, or 0. Returns the synced offset; raises like `sync`."""
-        cdef LogAppendState state = <LogAppendState> self._state
+        cdef LogStateBase state = <LogStateBase> self._state
         assert self.syncing is not None, "end_sync was called without begin_sync"
         self.syncing = None
         try:
@@ -201,7 +201,7 @@ cdef class LogAppender:
             self.sync_lock.release()
 
     cpdef int _advance_synced(self, int64_t offset, uint64_t written_bytes, uint64_t end) except -1:
-        self.synced_offset = (<LogAppendState> self._state).active.synced_offset = offset
+        self.synced_offset = (<LogStateBase> self._state).active.synced_offset = offset
         self._synced_bytes = written_bytes
         self._synced_end = end
         return 0
@@ -215,7 +215,7 @@ cdef class LogAppender:
         return 0
 
 
-cdef size_t end_of_write(LogAppendState state, ReceivedBatches received, size_t at) noexcept:
+cdef size_t end_of_write(LogStateBase state, ReceivedBatches received, size_t at) noexcept:
     """Return the end index of the run of batches, starting at `at`, that one write can append."""
     cdef size_t end = at + 1, size = received.infos[at].length
     while end < received.number and received.infos[end].base_offset == batch_next(&received.infos[end - 1]):

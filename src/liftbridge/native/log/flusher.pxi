@@ -12,7 +12,7 @@ PARALLEL_SYNCS = PARALLEL_SYNCS_COUNT
 LATENCY_BOUNDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 
 
-cdef class FlushScheduler:
+cdef class GroupCommitFlusherBase:
     """The base of `GroupCommitFlusher`."""
 
     cdef readonly object _read_cycle, progress, _write_ahead

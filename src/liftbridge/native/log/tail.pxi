@@ -3,13 +3,13 @@
 # The subclasses `Log` (log/log.py) and `LogReader` (log/reader.py) add everything else.
 
 
-cdef class LogOffsets:
+cdef class LogBase:
     """The base of `Log`. Its attributes can be read in any thread."""
 
-    cdef readonly LogAppendState _state
-    cdef readonly LogAppender writer
+    cdef readonly LogStateBase _state
+    cdef readonly LogWriterBase writer
 
-    def __init__(self, LogAppendState state not None, LogAppender writer not None):
+    def __init__(self, LogStateBase state not None, LogWriterBase writer not None):
         self._state = state
         self.writer = writer
 
@@ -33,14 +33,14 @@ cdef class LogOffsets:
         return self._state.active.last_epoch
 
 
-cdef class ActiveSegmentReader:
+cdef class LogReaderBase:
     """The base of `LogReader`. It serves the reads that need only the open active segment, and passes the others to
     the subclass's `_read_frames` and `_read_batches`, which document the arguments."""
 
-    cdef readonly LogAppendState _state
-    cdef readonly LogAppender _writer
+    cdef readonly LogStateBase _state
+    cdef readonly LogWriterBase _writer
 
-    def __init__(self, LogAppendState state not None, LogAppender writer not None):
+    def __init__(self, LogStateBase state not None, LogWriterBase writer not None):
         self._state = state
         self._writer = writer
 

@@ -37,9 +37,9 @@ cdef packed struct entry_header:
     uint64_t position
 
 
-cdef size_t entry_bytes(LogAppender log) noexcept:
+cdef size_t entry_bytes(LogWriterBase log) noexcept:
     """Return the size of an entry for the unsynced tail of a log, or 0 if its segments have to be synced instead."""
-    cdef uint64_t end = (<LogAppendState> log._state).active.end
+    cdef uint64_t end = (<LogStateBase> log._state).active.end
     if log.syncs_directly or log.unsynced or not log._synced_end < end <= log._synced_end + MAX_COPIED_TAIL:
         return 0
     return sizeof(entry_header) + end - log._synced_end
@@ -64,7 +64,7 @@ cdef void spread_over_sectors(uint8_t* frame, size_t length, size_t size) noexce
 
 cdef list with_small_tails(list logs):
     """Return the logs whose tails should share a frame. That needs at least two."""
-    cdef list small = [log for log in logs if entry_bytes(<LogAppender?> log)]
+    cdef list small = [log for log in logs if entry_bytes(<LogWriterBase?> log)]
     return small if len(small) > 1 else []
 
 
@@ -119,7 +119,7 @@ cdef class WriteAheadRing:
     cpdef list take_overdue(self):
         """Return the logs whose segments should be synced now, to make room for later frames."""
         cdef list logs
-        cdef LogAppender log
+        cdef LogWriterBase log
         if self.syncs_owed < 1:
             return []
         logs = list(islice(self.pending, <size_t> min(self.syncs_owed, MAX_FLUSHED_LOGS)))
@@ -134,7 +134,7 @@ cdef class WriteAheadRing:
         Returns the logs that are in the frame. Unless there are none, sync `fd` and call `end_frame`.
         """
         cdef list copied = []
-        cdef LogAppender log
+        cdef LogWriterBase log
         cdef size_t length = sizeof(frame_header), size
         cdef uint64_t room = 0
         with self.lock:
@@ -172,7 +172,7 @@ cdef class WriteAheadRing:
         cdef size_t before_wrap = min(size, self.capacity - start)
         cdef uint8_t* frame = <uint8_t*> malloc(size)
         cdef frame_header* header = <frame_header*> frame
-        cdef LogAppender log
+        cdef LogWriterBase log
         cdef int error
         if frame == NULL:
             raise OSError(ENOMEM, os.strerror(ENOMEM))
@@ -205,7 +205,7 @@ cdef class WriteAheadRing:
         Returns the synced offset of each log. After an error it returns None for each, and their segments have to be
         synced instead.
         """
-        cdef LogAppender log
+        cdef LogWriterBase log
         cdef list results = []
         if error:
             self.is_open = False
@@ -219,7 +219,7 @@ cdef class WriteAheadRing:
         return results
 
 
-cdef Py_ssize_t write_entry(uint8_t* out, LogAppender log) except -1:
+cdef Py_ssize_t write_entry(uint8_t* out, LogWriterBase log) except -1:
     """Encode the tail that a log has begun to sync, and return the size. The page cache has the tail."""
     cdef LogSegment segment = <LogSegment> log.syncing
     cdef entry_header* header = <entry_header*> out
@@ -233,7 +233,7 @@ cdef Py_ssize_t write_entry(uint8_t* out, LogAppender log) except -1:
     return sizeof(entry_header) + header.length
 
 
-cdef int unlock_sync(LogAppender log) except -1:
+cdef int unlock_sync(LogWriterBase log) except -1:
     log.syncing = None
     log.sync_lock.release()
     return 0

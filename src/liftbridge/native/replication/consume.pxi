@@ -116,7 +116,7 @@ cdef class UncommittedResponse:
     cdef public object committed  # an event to set, if any
 
 
-cdef class ResponseLedger:
+cdef class ResponseQueueBase:
     """The base of `ResponseQueue`."""
 
     cdef readonly object window, advanced, room, _outlet, _member, _now, _uncommitted, _unsent
@@ -226,17 +226,17 @@ cdef class ResponseLedger:
                 self.room.set()
 
 
-cdef class RecordSender:
+cdef class PartitionFeedBase:
     """The outlet of one partition of a member. The base of `PartitionFeed`."""
 
-    cdef readonly ResponseLedger _responses
+    cdef readonly ResponseQueueBase _responses
     cdef readonly object _owned
     cdef public int64_t _last
     cdef object granted
     cdef bytes fields
     cdef Py_ssize_t max_bytes
 
-    def __init__(self, ResponseLedger responses not None, owned, bytes fields not None, Py_ssize_t max_bytes):
+    def __init__(self, ResponseQueueBase responses not None, owned, bytes fields not None, Py_ssize_t max_bytes):
         self._responses = responses
         self._owned = owned
         self.granted = type(owned.tenure).GRANTED

@@ -29,7 +29,7 @@ cpdef bint may_be_read(partition, bint replica) except -1:
     return not partition.cut_off and (partition.readable if replica else partition.serves_as_leader)
 
 
-cdef class ScanProgress:
+cdef class FilteredScanBase:
     """How far a filter has read. The base of `FilteredScan` (broker/partitions/reading/scans.py)."""
 
     cdef public object only
@@ -46,21 +46,21 @@ cdef class ScanProgress:
             self._timestamp = self.only.timestamp
 
 
-cdef class LiveReaderSet
+cdef class LiveReaderSetBase
 
 
-cdef class LiveReader:
-    """A subscription at the end of its log. The base of `SubscriptionReader` (broker/partitions/reading/live.py)."""
+cdef class LiveReaderBase:
+    """A subscription at the end of its log. The base of `LiveReader` (broker/partitions/reading/live.py)."""
 
-    cdef readonly LiveReaderSet readers
+    cdef readonly LiveReaderSetBase readers
     cdef readonly object outlet
-    cdef readonly ScanProgress scan
+    cdef readonly FilteredScanBase scan
     cdef readonly int64_t number  # watchers are served in this order
     cdef object framing
     cdef bint may_follow
     cdef int64_t next_offset, end
 
-    def __init__(self, LiveReaderSet readers not None, outlet, framing, ScanProgress scan, *, bint replica):
+    def __init__(self, LiveReaderSetBase readers not None, outlet, framing, FilteredScanBase scan, *, bint replica):
         self.readers = readers
         self.outlet = outlet
         self.framing = framing
@@ -76,7 +76,7 @@ cdef class LiveReader:
 
     cpdef advance_to_shared(self):
         """Advance a sleeping watcher to the shared position."""
-        cdef LiveReaderSet readers = self.readers
+        cdef LiveReaderSetBase readers = self.readers
         if self.next_offset < readers.watched_offset and self in readers.watchers:
             if self.scan.reports:
                 self.scan._skipped += readers.watched_offset - self.next_offset
@@ -111,8 +111,8 @@ cdef class LiveReader:
         return limit <= next_offset < self.end and (self.scan is None or self.scan._skipped < REPORT_OFFSETS)
 
 
-cdef class LiveReaderSet:
-    """The live readers of a partition. The base of `PartitionReaders`, which has the Trio code."""
+cdef class LiveReaderSetBase:
+    """The live readers of a partition. The base of `LiveReaderSet`, which has the Trio code."""
 
     cdef readonly object partition
     cdef readonly dict unindexed, watchers  # the tasks of the sleeping readers
@@ -128,7 +128,7 @@ cdef class LiveReaderSet:
         self.unindexed = {}
         self.watchers = {}
 
-    def add_sleeping(self, LiveReader reader not None, task, int64_t offset, int64_t end, bint is_watcher) -> None:
+    def add_sleeping(self, LiveReaderBase reader not None, task, int64_t offset, int64_t end, bint is_watcher) -> None:
         """Serve a reader from `offset`, which is not committed yet, until it has reached `end`."""
         if not self.watchers:
             self.watched_offset = self.partition.replica_log.high_watermark + 1
@@ -147,7 +147,7 @@ cdef class LiveReaderSet:
             self.wake(reader)
 
     cdef serve(self):
-        cdef LiveReader reader
+        cdef LiveReaderBase reader
         cdef int64_t limit, begin, filtered_offsets = 0
         cdef dict reads = {}
         cdef list concerned = list(self.unindexed)
@@ -201,11 +201,11 @@ cdef class LiveReaderSet:
         return sorted([watcher for watcher in matched if watcher in self.watchers], key=attrgetter("number"))
 
 
-cdef class CommitCallbacks:
+cdef class CommitWaitersBase:
     """The base of `CommitWaiters` (broker/partitions/replica/commit_waiters.py)."""
 
     cdef readonly dict waiting
-    cdef public LiveReaderSet readers
+    cdef public LiveReaderSetBase readers
 
     def __cinit__(self):
         self.waiting = {}

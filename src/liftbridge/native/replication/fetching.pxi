@@ -4,17 +4,17 @@
 # truncation and errors.
 
 
-cdef class BatchReceiver:
+cdef class ReplicaFetcherBase:
     """The base of `ReplicaFetcher`."""
 
     cdef readonly object partition, _log, _deduplication, _listener, _server
-    cdef readonly FollowerSteadyState machine
-    cdef public FollowerLinkEnd link
+    cdef readonly FollowerStateMachineBase machine
+    cdef public LinkToLeaderBase link
     cdef public LinkedPartition _linked
     cdef public bint _stopped
     cdef public int64_t _asked_removals_end
 
-    def __init__(self, server, partition, listener, FollowerSteadyState machine not None):
+    def __init__(self, server, partition, listener, FollowerStateMachineBase machine not None):
         self._server = server
         self.partition = partition
         self._listener = listener

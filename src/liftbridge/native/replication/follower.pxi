@@ -23,7 +23,7 @@ class NoAction:
 NOTHING = NoAction()
 
 
-cdef class FollowerSteadyState:
+cdef class FollowerStateMachineBase:
     """The base of `FollowerStateMachine`."""
 
     cdef public str _broker

@@ -4,7 +4,7 @@
 # of logs, the ISR and changes of the metadata.
 
 
-cdef class LeaderSteadyState:
+cdef class LeaderStateMachineBase:
     """The base of `LeaderStateMachine`."""
 
     cdef public str broker

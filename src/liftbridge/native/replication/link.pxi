@@ -9,7 +9,7 @@ cdef enum:
     SESSION_WORK = 8
 
 
-cdef class FollowerLinkEnd:
+cdef class LinkToLeaderBase:
     """The follower's end. It calls `receiver.receive(message, payload)` of each `LinkedPartition`.
 
     Arguments:
@@ -72,7 +72,7 @@ cdef class FollowerLinkEnd:
         return work
 
 
-cdef class LeaderLinkEnd:
+cdef class LinkToFollowerBase:
     """The leader's end.
 
     Attributes:

@@ -14,22 +14,22 @@ cdef enum:
     NO_WATERMARK_SENT = -2  # lower than the high watermark of an empty log
 
 
-cdef class FollowerSessions
-cdef class BatchSender
+cdef class PartitionFollowerTrackerBase
+cdef class BatchSenderBase
 
 
 @cython.final
 cdef class FetchSession:
     """The latest fetch session of a partition on one link. It is the `receiver` of `partition`."""
 
-    cdef readonly FollowerSessions followers
-    cdef readonly BatchSender sender
+    cdef readonly PartitionFollowerTrackerBase followers
+    cdef readonly BatchSenderBase sender
     cdef readonly LinkedPartition partition
     cdef readonly int64_t number
     cdef int64_t sent_high_watermark, sent_log_start
 
 
-cdef class SendCycle:
+cdef class LedPartitionRegistryBase:
     """The links that have something to send in this read cycle. The base of `LedPartitionRegistry`."""
 
     cdef public object lease, read_cycle, now
@@ -43,7 +43,7 @@ cdef class SendCycle:
 
     def send_due(self) -> None:
         """Let the links send. They share their reads, because the followers of a partition need the same batches."""
-        cdef BatchSender sender
+        cdef BatchSenderBase sender
         cdef dict due = self.due, reads = {}
         self.due = {}
         try:
@@ -57,21 +57,21 @@ cdef class SendCycle:
     # -- for the subclass to define
 
     def check_isr(self, followers):
-        """Check soon whether the ISR has to change for a partition's `FollowerSessions`."""
+        """Check soon whether the ISR has to change for a partition's `PartitionFollowerTrackerBase`."""
         raise NotImplementedError
 
 
-cdef class BatchSender:
-    """Sends the batches of all partitions on one link. The base of `FollowerLink`."""
+cdef class BatchSenderBase:
+    """Sends the batches of all partitions on one link. The base of `BatchSender`."""
 
-    cdef readonly LeaderLinkEnd link
-    cdef readonly SendCycle _led
+    cdef readonly LinkToFollowerBase link
+    cdef readonly LedPartitionRegistryBase _led
     cdef public object window
     cdef readonly dict held_back
     cdef public bint task_sleeps
     cdef dict unsent_watermarks  # the partitions whose new high watermark waits for the next frame
 
-    def __init__(self, LeaderLinkEnd link not None, SendCycle led not None):
+    def __init__(self, LinkToFollowerBase link not None, LedPartitionRegistryBase led not None):
         self.link = link
         self._led = led
         self.held_back = {}
@@ -149,19 +149,19 @@ cdef class BatchSender:
         raise NotImplementedError
 
     def on_forgotten(self, partition):
-        """Handle the end of a partition on this link. `LeaderLinkEnd` calls this."""
+        """Handle the end of a partition on this link. `LinkToFollowerBase` calls this."""
         raise NotImplementedError
 
 
-cdef class FollowerSessions:
+cdef class PartitionFollowerTrackerBase:
     """The fetch sessions of one partition in one leader epoch. The base of `PartitionFollowerTracker`."""
 
-    cdef readonly SendCycle _led
-    cdef readonly LeaderSteadyState machine
+    cdef readonly LedPartitionRegistryBase _led
+    cdef readonly LeaderStateMachineBase machine
     cdef readonly object partition, key, _reader
-    cdef readonly dict _sessions  # by `BatchSender`
+    cdef readonly dict _sessions  # by `BatchSenderBase`
 
-    def __init__(self, SendCycle led not None, partition, key, LeaderSteadyState machine not None):
+    def __init__(self, LedPartitionRegistryBase led not None, partition, key, LeaderStateMachineBase machine not None):
         self._led = led
         self.partition = partition
         self.key = key
@@ -209,7 +209,7 @@ cdef class FollowerSessions:
 
     cpdef int64_t send_batches(self, FetchSession session, bytes payload, list described) except -1:
         """Send the result of `read_batches`, and return its size. An empty one is sent if an offset has changed."""
-        cdef LeaderLinkEnd link = session.sender.link
+        cdef LinkToFollowerBase link = session.sender.link
         cdef ReplicationDataMessage data = self.machine.data(
             link.broker, session.number, [BatchInfo(*fields) for fields in described]
         )
@@ -242,14 +242,14 @@ cdef class FollowerSessions:
         for session in self._sessions.values():
             session.sender.delay_watermark(session.partition)
 
-    cpdef on_fetch(self, BatchSender sender, LinkedPartition partition, FetchPosition fetch):
+    cpdef on_fetch(self, BatchSenderBase sender, LinkedPartition partition, FetchPosition fetch):
         """Handle a fetch position that has arrived on a link."""
         try:
             self.handle_fetch(sender, partition, fetch)
         except Exception as error:
             self.partition.contain("replication", error)
 
-    cdef handle_fetch(self, BatchSender sender, LinkedPartition partition, FetchPosition fetch):
+    cdef handle_fetch(self, BatchSenderBase sender, LinkedPartition partition, FetchPosition fetch):
         cdef int64_t before = self.machine.high_watermark
         cdef double now = self._led.now()
         cdef FetchSession session = self._sessions.get(sender)
@@ -269,7 +269,7 @@ cdef class FollowerSessions:
                 self._led.check_isr(self)
             self._moved(before, now)
 
-    cdef begin_session(self, BatchSender sender, LinkedPartition partition, int64_t number):
+    cdef begin_session(self, BatchSenderBase sender, LinkedPartition partition, int64_t number):
         cdef FetchSession session = FetchSession.__new__(FetchSession)
         self.end_session(sender)
         session.followers = self
@@ -279,7 +279,7 @@ cdef class FollowerSessions:
         session.sent_high_watermark = NO_WATERMARK_SENT
         self._sessions[sender] = partition.receiver = session
 
-    cpdef FetchSession end_session(self, BatchSender sender):
+    cpdef FetchSession end_session(self, BatchSenderBase sender):
         """Remove and return the fetch session on a link, or None if there is none."""
         cdef FetchSession session = self._sessions.pop(sender, None)
         if session is not None:

@@ -29,7 +29,7 @@ cdef class BatchCommitter:
 
     cdef object role, intake
     cdef ReplicaLogBase replica
-    cdef LogAppender log
+    cdef LogWriterBase log
     cdef readonly PartitionSink sink
     cdef public object followers  # the other replicas, or None if there are none
     cdef readonly bint ended  # whether this leader has stopped storing messages

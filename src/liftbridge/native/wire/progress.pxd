@@ -69,4 +69,4 @@ cdef class ReplicaLogBase:
     cdef uint64_t sync_bytes
 
     cpdef int advance(self, int64_t high_watermark) except -1
-    cdef int request_sync_of(self, LogAppender log) except -1
+    cdef int request_sync_of(self, LogWriterBase log) except -1

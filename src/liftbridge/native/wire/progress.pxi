@@ -196,9 +196,9 @@ cdef class ReplicaLogBase:
 
     def request_sync(self, log) -> None:
         """Request a sync as the sync policy requires. Rolled segments are synced even under the policy `never`."""
-        self.request_sync_of(<LogAppender?> log.writer)
+        self.request_sync_of(<LogWriterBase?> log.writer)
 
-    cdef int request_sync_of(self, LogAppender log) except -1:
+    cdef int request_sync_of(self, LogWriterBase log) except -1:
         if self.delays_syncs and log._written_bytes - log._synced_bytes < self.sync_bytes:
             self.flusher.request(log, self._on_synced, self._on_sync_failed, delay=self._settings.sync_interval / 1e9)
         elif self.acks_need_sync or self.delays_syncs or log.unsynced:

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 from fuzz_targets.script import Script, written
 from fuzz_targets.strict_protobuf import parse
-from liftbridge.native._replication import BatchCutter, RecordSender, ResponseLedger
+from liftbridge.native._replication import BatchCutter, PartitionFeedBase, ResponseQueueBase
 from liftbridge.proto.api_pb2 import ConsumeRequest, ConsumeResponse, Record, RecordBatch
 from liftbridge.protocol.group_window import WorkWindow
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX_SIZE, message_frame
@@ -103,8 +103,8 @@ class Call:
         self.owned = SimpleNamespace(tenure=Tenure.GRANTED, position=Position())
         window = WorkWindow(fixed_records=max_records)
         event = SimpleNamespace(is_set=False, set=lambda: None)
-        self.ledger = ResponseLedger(self, self.member, window, float, event, event)
-        self.sender = RecordSender(self.ledger, self.owned, HEADER.SerializeToString(), max_bytes)
+        self.ledger = ResponseQueueBase(self, self.member, window, float, event, event)
+        self.sender = PartitionFeedBase(self.ledger, self.owned, HEADER.SerializeToString(), max_bytes)
         self.sender._last = -1
 
     def send_at_once(self, frame: bytes) -> bool:

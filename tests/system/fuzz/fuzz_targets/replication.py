@@ -13,19 +13,19 @@ from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.follower import FollowerStateMachine
 from liftbridge.native._replication import (
     BatchInfo,
-    BatchReceiver,
     FenceReason,
     FetchAcceptedResponse,
     FetchFencedResponse,
     FetchPosition,
     FollowerCodec,
-    FollowerLinkEnd,
     LeaderCodec,
-    LeaderLinkEnd,
     LinkedPartition,
     LinkOutput,
+    LinkToFollowerBase,
+    LinkToLeaderBase,
     LogDivergedResponse,
     LogStartAheadResponse,
+    ReplicaFetcherBase,
     ReplicationDataMessage,
 )
 from liftbridge.native._wire import MessageDispatcher, ReadCycle, whole_messages
@@ -56,7 +56,7 @@ class Log:
             self.next_offset, self.last_epoch = next_offset, epoch
 
 
-class Follower(BatchReceiver):
+class Follower(ReplicaFetcherBase):
     def __init__(self, link):
         log = Log()
         metadata = PartitionRecord(
@@ -115,10 +115,10 @@ def run(data):
     read_cycle = ReadCycle()
     output = LinkOutput(lambda frame: True, lambda: None, print, read_cycle, 0)
     if data[:1] == b"\0":
-        link = FollowerLinkEnd(output, 1000, MAX_LENGTH)
+        link = LinkToLeaderBase(output, 1000, MAX_LENGTH)
         Follower(link)
     else:
-        link = LeaderLinkEnd(output, "f", 1000, 100)
+        link = LinkToFollowerBase(output, "f", 1000, 100)
         link.receiver = Leader(link)
     errors = []
     dispatcher = MessageDispatcher(link.handle, errors.append, 4)

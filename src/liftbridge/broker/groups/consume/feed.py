@@ -28,7 +28,7 @@ from liftbridge.broker.partitions.reading.subscriptions import FOLLOWER_TIMEOUT
 from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.model import StreamRecord, is_unfinished
 from liftbridge.core.metadata.validation import shown
-from liftbridge.native._replication import BatchCutter, RecordSender
+from liftbridge.native._replication import BatchCutter, PartitionFeedBase
 from liftbridge.net.rpc import EncodedGrpcMessages, Metadata, RpcFailedError, StatusCode, rpc_error
 from liftbridge.net.rpc.errors import reason_of
 from liftbridge.proto import api_pb2
@@ -53,7 +53,7 @@ _FAILURES_BEFORE_WARNING = 20  # about 15 s of retries, which is longer than a f
 logger = logging.getLogger("liftbridge.groups")
 
 
-class PartitionFeed(RecordSender):
+class PartitionFeed(PartitionFeedBase):
     """The reader of one `OwnedPartition` of a member of `streams`.
 
     The base class (`native/replication/consume.pxi`) is the outlet to which commits and relays pass records.

@@ -15,7 +15,7 @@ from itertools import takewhile
 import trio
 
 from liftbridge.core.metadata.validation import shown
-from liftbridge.native._replication import ResponseLedger, UncommittedResponse
+from liftbridge.native._replication import ResponseQueueBase, UncommittedResponse
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcRequest
 from liftbridge.proto.api_pb2 import ConsumeRequest, ConsumeResponse
 from liftbridge.protocol.group_member import Member
@@ -26,7 +26,7 @@ from liftbridge.protocol.metadata_errors import invalid
 from liftbridge.util.wakeup import Wakeup
 
 
-class ResponseQueue(ResponseLedger):
+class ResponseQueue(ResponseQueueBase):
     """The responses that a client has yet to commit.
 
     The base class (`native/replication/consume.pxi`) sends responses and applies commits.

@@ -19,7 +19,7 @@ from liftbridge._log import FilterIndex
 from liftbridge.broker.partitions.reading.scans import REPORT_SECONDS, FilteredScan
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.log.reader import Framing
-from liftbridge.native._replication import LiveReader, LiveReaderSet
+from liftbridge.native._replication import LiveReaderBase, LiveReaderSetBase
 from liftbridge.net.rpc import NonblockingResponseSender
 from liftbridge.util.containment import run_contained
 
@@ -27,12 +27,12 @@ MAX_REPORTS = 100
 _NO_END = (1 << 63) - 1
 
 
-class SubscriptionReader(LiveReader):
+class LiveReader(LiveReaderBase):
     """The reader of one subscription, which has to close it. With `replica`, a follower may serve it."""
 
     __slots__ = ()
 
-    readers: PartitionReaders
+    readers: LiveReaderSet
     outlet: NonblockingResponseSender
     scan: FilteredScan | None
 
@@ -46,7 +46,7 @@ class SubscriptionReader(LiveReader):
         *,
         replica: bool,
     ) -> None:
-        readers = partition.waiters.readers = partition.waiters.readers or PartitionReaders(partition, tasks)
+        readers = partition.waiters.readers = partition.waiters.readers or LiveReaderSet(partition, tasks)
         super().__init__(readers, outlet, framing, scan, replica=replica)
         self.readers.reader_count += 1
         if scan is not None and scan.is_indexable:
@@ -82,7 +82,7 @@ class SubscriptionReader(LiveReader):
         return self.offset
 
 
-class PartitionReaders(LiveReaderSet):
+class LiveReaderSet(LiveReaderSetBase):
     """The readers of one partition, for as long as it has any. A task in `tasks` sends reports."""
 
     __slots__ = ("_is_reporting", "_report_queue", "_reported_at", "_tasks", "reader_count")
@@ -94,23 +94,23 @@ class PartitionReaders(LiveReaderSet):
         super().__init__(partition, lease, trio.lowlevel.current_clock().current_time)
         self.reader_count = 0
         self._tasks = tasks
-        self._report_queue: dict[SubscriptionReader, FilteredScan] = {}
+        self._report_queue: dict[LiveReader, FilteredScan] = {}
         self._reported_at = trio.current_time()
         self._is_reporting = False
 
-    def end_sleep(self, reader: SubscriptionReader) -> trio.lowlevel.Task | None:
+    def end_sleep(self, reader: LiveReader) -> trio.lowlevel.Task | None:
         """Stop serving a reader, and return its task if it was sleeping."""
         reader.advance_to_shared()
         self._report_queue.pop(reader, None)
         task: trio.lowlevel.Task | None = self.watchers.pop(reader, None) or self.unindexed.pop(reader, None)
         return task
 
-    def wake(self, reader: SubscriptionReader, error: Exception | None = None) -> None:
+    def wake(self, reader: LiveReader, error: Exception | None = None) -> None:
         """Wake the task of a sleeping reader. An error is raised there, and so affects nobody else."""
         if (task := self.end_sleep(reader)) is not None:
             trio.lowlevel.reschedule(task, outcome.Value(None) if error is None else outcome.Error(error))
 
-    def request_reports(self, reader: SubscriptionReader, scan: FilteredScan) -> None:
+    def request_reports(self, reader: LiveReader, scan: FilteredScan) -> None:
         self._report_queue[reader] = scan
         self.wants_reports = not self._is_reporting
         if scan.has_skipped:
@@ -140,6 +140,6 @@ class PartitionReaders(LiveReaderSet):
             else:
                 self.wake(reader)
 
-    def _has_skipped(self, reader: SubscriptionReader) -> bool:
+    def _has_skipped(self, reader: LiveReader) -> bool:
         reader.advance_to_shared()
         return self._report_queue[reader].has_skipped

@@ -28,7 +28,7 @@ from liftbridge.broker.partitions.reading.read_limits import read_limits
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log import LogOptions
 from liftbridge.log.search import FilteredLogReader
-from liftbridge.native._replication import REPORT_OFFSETS, ScanProgress
+from liftbridge.native._replication import REPORT_OFFSETS, FilteredScanBase
 from liftbridge.net.poller import run_in_thread
 from liftbridge.net.rpc import NonblockingResponseSender, rpc_error
 from liftbridge.proto import api_pb2
@@ -73,7 +73,7 @@ def scan_of(
     return scan
 
 
-class FilteredScan(ScanProgress):
+class FilteredScan(FilteredScanBase):
     """The read state of one subscription that has a filter.
 
     Attributes:

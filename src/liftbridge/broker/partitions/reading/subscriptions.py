@@ -44,7 +44,7 @@ from liftbridge.broker.partitions.reading.availability import (
 from liftbridge.broker.partitions.reading.decoding import first_offset
 from liftbridge.broker.partitions.reading.erasure_guard import ErasureGuard
 from liftbridge.broker.partitions.reading.frame_cache import EncodedMessageCache, Read
-from liftbridge.broker.partitions.reading.live import SubscriptionReader
+from liftbridge.broker.partitions.reading.live import LiveReader
 from liftbridge.broker.partitions.reading.read_limits import read_soon
 from liftbridge.broker.partitions.reading.scans import FilteredScan
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
@@ -78,7 +78,7 @@ class DeliveryPosition:
     """
 
     task_offset: int | None = None
-    live: SubscriptionReader | None = None
+    live: LiveReader | None = None
     on_gap: Callable[[int, int], None] = lambda first, end: None
 
     def next_offset(self, start: int) -> int:
@@ -190,7 +190,7 @@ async def forward(
     """Yield the messages of a range in ascending order, and wait for those that are not committed yet."""
     offset = subscription.start if subscription.due is None else subscription.due
     scan = subscription.scan
-    live = subscription.position.live = subscription.position.live or SubscriptionReader(
+    live = subscription.position.live = subscription.position.live or LiveReader(
         partition, delivery.tasks, delivery.outlet, delivery.framing, scan, replica=subscription.replica
     )
     # A timeout costs several percent of a replay, so only the reads that need one have it.

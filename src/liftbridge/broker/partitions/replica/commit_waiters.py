@@ -15,7 +15,7 @@ from typing import Any
 import outcome
 import trio
 
-from liftbridge.native._replication import CommitCallbacks
+from liftbridge.native._replication import CommitWaitersBase
 
 OnCommit = Callable[[], bool]
 """A callback that sends newly committed messages, or returns False to leave that to the waiting task. It must
@@ -23,7 +23,7 @@ not wake or cancel any task that waits for the partition. Its exceptions are rai
 they affect neither the commit nor the other readers."""
 
 
-class CommitWaiters(CommitCallbacks):
+class CommitWaiters(CommitWaitersBase):
     """The tasks that wait for commits on one partition. A commit calls `committed` of the base class."""
 
     __slots__ = ()
