@@ -344,6 +344,7 @@ async def test_compacted_stream_keeps_the_last_message_of_each_key(clock, cleane
     assert offsets(compacted.log) == [1, 2]
     assert (offsets(other.log), other.changes) == ([0, 1, 2], 0)
     fill(compacted.log, 2)
+    await wait_idle()  # the next job is scheduled after the compaction has been reported
     clock.jump(INTERVAL)
     await spin_until(lambda: compacted.changes == 2)
     assert offsets(compacted.log) == [3, 4]
