@@ -25,7 +25,7 @@ in any release. The other modules are private:
 - `_sync`: the synchronous wrappers and their event loop thread.
 - `_tracing`: OpenTelemetry spans.
 - `_connections`: the path of every call. `routing` chooses a server and retries, `pool` keeps the
-  connections, `connection` speaks gRPC over HTTP/2, and `transport` owns the socket.
+  connections, `connection` and `call` speak gRPC over HTTP/2, and `transport` owns the socket.
 - `_util`: background tasks, wakeups and argument checks.
 """
 

@@ -19,7 +19,7 @@ import anyio
 from liftbridge.client._cluster.cluster import Cluster
 from liftbridge.client._cluster.streams import requested
 from liftbridge.client._connections.addresses import listed_addresses
-from liftbridge.client._connections.connection import NO_METADATA
+from liftbridge.client._connections.call import NO_METADATA
 from liftbridge.client._connections.credentials import AuthTokenProvider, Token
 from liftbridge.client._connections.routing import RpcRouter, open_router
 from liftbridge.client._groups.consumer import Consumer

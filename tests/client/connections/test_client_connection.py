@@ -196,7 +196,7 @@ def test_sender_waits_for_flow_control_credit(backend):
                 tasks.start_soon(call.send, bytes(100_000))
                 while sum(len(f[3]) for f in peer.frames if f[0] == http2.DATA) < 65_535:
                     await anyio.sleep(0.01)
-                assert connection.send_room() == 0
+                assert connection.writer.room() == 0
                 peer.send(http2.window_update(0, 100_000), http2.window_update(1, 100_000))
             while sum(len(f[3]) for f in peer.frames if f[0] == http2.DATA) < 100_000:
                 await anyio.sleep(0.01)
@@ -280,11 +280,11 @@ def test_refused_call_has_not_run(backend, code, error, ran):
 def test_frequent_pings_go_only_to_servers_that_accept_them(backend, frame, interval):
     async def scenario():
         async with connected(peer) as connection:
-            assert connection.ping_interval == 310
+            assert connection.keepalive.ping_interval == 310
             call = await connection.call("Subscribe")
             peer.send(frame, headers(OK), message(b"x"))
             assert await call.receive() == [b"x"]
-            assert connection.ping_interval == interval
+            assert connection.keepalive.ping_interval == interval
 
     with Peer() as peer:
         run(backend, scenario)
@@ -365,7 +365,7 @@ def test_single_messages_return_their_windows(backend):
                     peer.send(message(bytes([number]) * 5995))
                     assert await taken.receive() == [bytes([number]) * 5995]
             tasks.cancel_scope.cancel()
-            await connection.flushed()
+            await connection.writer.flushed()
 
     with Peer() as peer:
         run(backend, scenario)

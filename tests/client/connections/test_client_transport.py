@@ -192,10 +192,10 @@ def test_writes_keep_their_order_when_the_socket_is_full(backend, tls, burst):
                 for number, piece in enumerate(pieces):
                     if number == 150:
                         reading.start_soon(in_thread, read_all, peer)
-                    connection.write(piece)
+                    connection.writer.write(piece)
                     if (number + 1) % burst == 0:
                         await anyio.sleep(0)
-                await connection.flushed()
+                await connection.writer.flushed()
             connection.close("done")
 
     run(backend, scenario)

@@ -269,7 +269,7 @@ class MirrorSourceStreamClient:
     async def _ask_leader(self, connection: GrpcClientConnection, number: int) -> bytes:
         request = api_pb2.FetchMetadataRequest(streams=[self.name]).SerializeToString()
         headers = {LEADER_OF: str(number)}
-        if connection.maybe_proxied and self.router.forwards:
+        if connection.peer.maybe_proxied and self.router.forwards:
             # A proxy routes each call separately, so a failure says nothing about the subscription. Retry.
             timeout = OPTIONS.keepalive_timeout
             return await self.router.call_leader(

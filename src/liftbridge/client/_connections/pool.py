@@ -22,7 +22,8 @@ from itertools import chain
 import anyio
 
 from liftbridge.client._connections.addresses import AddressRotation, HostDialer
-from liftbridge.client._connections.connection import NO_METADATA, GrpcClientConnection, open_connection
+from liftbridge.client._connections.call import NO_METADATA
+from liftbridge.client._connections.connection import GrpcClientConnection, open_connection
 from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import ClientClosedError, TlsError, UnavailableError
@@ -94,7 +95,7 @@ class ConnectionPool:
         for connection in self._connections.get(address, ()):
             if connection.lost is not None or connection.draining or not connection.has_room(lasting=lasting):
                 continue
-            if not connection.maybe_proxied:
+            if not connection.peer.maybe_proxied:
                 return connection
             if connection in self._reserved:
                 reserved.append(connection)

@@ -24,7 +24,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 import anyio
 
 from liftbridge.client._connections.addresses import AddressRotation
-from liftbridge.client._connections.connection import NO_METADATA, GrpcClientConnection
+from liftbridge.client._connections.call import NO_METADATA
+from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._connections.leaders import LeaderConnectionCache
 from liftbridge.client._connections.pool import ConnectionPool

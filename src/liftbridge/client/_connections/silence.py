@@ -23,6 +23,9 @@ Tests: tests/client/connections/test_client_silence.py.
 
 from __future__ import annotations
 
+import math
+from dataclasses import dataclass
+
 from liftbridge.client.errors import UnavailableError
 from liftbridge.client.options import Options
 
@@ -35,6 +38,21 @@ _STEPS = 5  # attempts until `response_limit` reaches its maximum
 
 class SilentCallError(UnavailableError):
     """A call has exceeded its `max_silence`."""
+
+
+@dataclass(slots=True)
+class ConnectionActivity:
+    """What a connection has heard lately. Times are on the event loop's clock.
+
+    Attributes:
+        last_received: When data last arrived from the server.
+        unanswered_since: When the first request after that was sent.
+        received_in_tick: The bytes that have arrived since the last tick of the keepalive.
+    """
+
+    last_received: float
+    unanswered_since: float = math.inf
+    received_in_tick: int = 0
 
 
 class SilenceTimer:

@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from itertools import chain
 
-from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
+from liftbridge.client._connections.call import GrpcClientCall
+from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client._publish.producers import PartitionSendQueue

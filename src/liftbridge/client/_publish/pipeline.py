@@ -159,7 +159,7 @@ class PublishPipeline:
             return
         if not self._main.is_ending:
             connection.on_failure()
-        if connection.maybe_proxied and self._settings.policy is not AckPolicy.NONE:
+        if connection.peer.maybe_proxied and self._settings.policy is not AckPolicy.NONE:
             self._broken_calls += 1
             if self._broken_calls == _BROKEN_CALLS_BEFORE_WARNING:
                 logger.warning(

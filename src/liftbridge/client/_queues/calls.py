@@ -15,7 +15,8 @@ from time import monotonic
 
 import anyio
 
-from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
+from liftbridge.client._connections.call import GrpcClientCall
+from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, RetryBudget, is_temporary
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._connections.silence import response_limit
@@ -133,7 +134,7 @@ class ReconnectingWorkerCall:
         connection = await self._router.leader(holdings.stream, holdings.partition, lasting=True)
         with await connection.call(f"{QUEUE_SERVICE}Work") as call:
             call.max_silence = self._options.timeout  # the leader may have to load the queue first
-            if connection.maybe_proxied:  # the proxy may have chosen a dead server
+            if connection.peer.maybe_proxied:  # the proxy may have chosen a dead server
                 call.max_silence = min(call.max_silence, (retries + 1) * response_limit(self._options, 0))
             fault = None
             async with anyio.create_task_group() as tasks:
@@ -164,7 +165,7 @@ class ReconnectingWorkerCall:
                 return  # the receiving task gets the same error
             if last:
                 return
-            await connection.flushed()
+            await connection.writer.flushed()
             self._written = request.sequence
             self._progress.wake()
             while not holdings.dirty:

@@ -37,7 +37,8 @@ from typing import TYPE_CHECKING
 import anyio
 import anyio.lowlevel
 
-from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
+from liftbridge.client._connections.call import GrpcClientCall
+from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, RetryBudget, is_temporary
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.coverage import offsets_between, period_between, report_uncovered

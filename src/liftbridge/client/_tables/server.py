@@ -25,8 +25,8 @@ import anyio.from_thread
 import anyio.to_thread
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 
+from liftbridge.client._connections.call import GrpcClientCall
 from liftbridge.client._connections.compression import UNCOMPRESSED
-from liftbridge.client._connections.connection import GrpcClientCall
 from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.coverage import fetch_inventories
