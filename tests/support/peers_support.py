@@ -16,7 +16,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from liftbridge.broker.peers import LinkToFollower, LinkToLeader, PeerLinkManager, ServerIdentity, handshake
 from liftbridge.broker.peers.call_pipe import HandshakeChannel, dial
-from liftbridge.broker.peers.model import LEVEL, PeerLinkKind
+from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.raft import AppendEntriesRequest, EntryKind, RaftLogEntry, RaftMessageBase, TimeoutNow
 from liftbridge.core.replication.messages import (
@@ -80,7 +80,6 @@ class Node:
         server_tls: ssl.SSLContext | None = None,
         limits: RpcLimits | None = None,
         guard: Any = None,
-        level: int = LEVEL,
         timeouts: FailureDetectionTimeouts | None = None,
     ) -> None:
         self.own = own
@@ -97,7 +96,6 @@ class Node:
             whereabouts=self.map,
             deliver=self._deliver,
             answer=self._answer,
-            level=level,
             timeouts=timeouts or FailureDetectionTimeouts(session=60),  # links survive a stall
             read_cycle=read_cycle,
         )
@@ -330,13 +328,11 @@ class Ends:
 
 
 @asynccontextmanager
-async def pair(
-    levels: tuple[int, int] = (LEVEL, LEVEL), **options: Any
-) -> AsyncIterator[tuple[Following, Leading, Ends, Net]]:
-    """A follower and a leader, of these levels, with a data link."""
+async def pair(**options: Any) -> AsyncIterator[tuple[Following, Leading, Ends, Net]]:
+    """A follower and a leader with a data link."""
     async with net() as made:
-        follower = await made.add(Node(own(1), level=levels[0], **options), dials=False)
-        leader = await made.add(Node(own(2), level=levels[1], **options), dials=False)
+        follower = await made.add(Node(own(1), **options), dials=False)
+        leader = await made.add(Node(own(2), **options), dials=False)
         ends = Ends(follower, leader)
         made.nursery.start_soon(ends.run)
         yield (*await ends.next(), ends, made)

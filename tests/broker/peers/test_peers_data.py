@@ -25,7 +25,7 @@ from peers_support import (
     wait_idle,
 )
 
-from liftbridge.broker.peers import LinkError, link_limits
+from liftbridge.broker.peers import LinkError, handshake, link_limits
 from liftbridge.broker.peers.data import LinkToFollower, LinkToLeader
 from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.core.replication.messages import (
@@ -241,19 +241,17 @@ async def test_clock_of_a_follower_cannot_run_ahead_of_the_leader():
         assert lead.followed_at <= trio.current_time()
 
 
-@pytest.mark.parametrize("levels", [(0, 1), (1, 0), (1, 99), (99, 1)])
-async def test_servers_of_different_levels_use_the_common_protocol(monkeypatch, levels):
-    """Leaders send their clock only to followers of level 1 or higher."""
+@pytest.mark.parametrize("level", [handshake.LEVEL, 99])
+async def test_followers_echo_the_clock_whichever_level_is_announced(monkeypatch, level):
+    monkeypatch.setattr(handshake, "LEVEL", level)
     monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.01)
-    async with pair(levels) as (follow, lead, _, _):
+    async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
         for position in range(1, 20):
             follow.send(KEY, fetch("s1", next_offset=position))
             assert await lead.receive() == [(KEY, fetch("s1", next_offset=position))]
-        if min(levels):
-            while lead.followed_at == NEVER:
-                await trio.sleep(0.01)
-        assert (lead.followed_at == NEVER) == (not min(levels))
+        while lead.followed_at == NEVER:
+            await trio.sleep(0.01)
         assert lead.lost is follow.lost is None
 
 

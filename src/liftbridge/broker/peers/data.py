@@ -18,7 +18,7 @@ from liftbridge.net.sockets import ReadCycle
 from . import link_limits
 from .call_pipe import HandshakeChannel
 from .link import PeerLink
-from .model import LEVEL, PeerLinkKind, ServerIdentity
+from .model import PeerLinkKind, ServerIdentity
 
 
 class LinkToLeader(LinkToLeaderBase, PeerLink):
@@ -42,21 +42,15 @@ class LinkToFollower(LinkToFollowerBase, PeerLink):
     kind = PeerLinkKind.DATA
 
     def __init__(
-        self,
-        messages: HandshakeChannel,
-        other: ServerIdentity,
-        read_cycle: ReadCycle,
-        window: int,
-        level: int = LEVEL,
+        self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle, window: int
     ) -> None:
         PeerLink.__init__(self, messages, other, read_cycle)
         LinkToFollowerBase.__init__(self, self.output, other.server_id, window, link_limits.QUANTUM)
-        self._sends_clock = level >= 1
         self._due.set()  # a new leader may need the first echo for its lease
 
     def _add_periodic_records(self) -> None:
         now = trio.current_time()
-        if self._sends_clock and now >= self.sent_clock + link_limits.CLOCK_INTERVAL:
+        if now >= self.sent_clock + link_limits.CLOCK_INTERVAL:
             self.send_clock(now)
 
     def _on_sent(self) -> None:

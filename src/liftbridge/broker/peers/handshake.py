@@ -17,7 +17,6 @@ Invariants:
 - Nothing from the other side is used before its proof is verified, except to abort the handshake and, in the
   case of its id, to look up its last known data directory revision.
 - A nonce has 32 random bytes and is used once, so a proof cannot be replayed.
-- Both sides agree on the protocol level, so both understand every message on the link.
 """
 
 from __future__ import annotations
@@ -36,11 +35,13 @@ from liftbridge.proto import internal_pb2
 
 from . import link_limits
 from .call_pipe import HandshakeChannel
-from .model import LEVEL, HandshakeError, LinkRefusalReason, PeerLinkKind, ServerIdentity
+from .model import HandshakeError, LinkRefusalReason, PeerLinkKind, ServerIdentity
 
 VERSION = 1
 """The version of the handshake and of the basic protocol. Other versions are refused. Backward-compatible
 additions increase `LEVEL` instead."""
+LEVEL = 1
+"""The protocol level that this server announces. All supported releases have this level."""
 _NONCE_BYTES = 32
 _CONTEXT = b"liftbridge link\0"
 _CONNECTS = b"connects"
@@ -56,7 +57,6 @@ class LinkHandshake:
         own: the identity of this server. None if it has not joined a cluster, in which case `purpose`
             must be CLUSTER.
         secret: the cluster secret, or empty.
-        level: the protocol level of this server (`model.LEVEL`).
         revisions: the known revisions of the servers' data directories, or None to exchange none.
     """
 
@@ -66,7 +66,6 @@ class LinkHandshake:
         purpose: PeerLinkKind,
         own: ServerIdentity | None,
         secret: bytes,
-        level: int = LEVEL,
         revisions: DataDirRevisionStore | None = None,
     ) -> None:
         assert own is not None or purpose is PeerLinkKind.CLUSTER, "this link needs a cluster"
@@ -75,13 +74,10 @@ class LinkHandshake:
         self._own = own
         self._secret = secret
         self._transcript = b""
-        self._level = level
         self._revisions = revisions
         self._revision = self._known_revision = 0  # data directory revisions sent by the other server
         self.window = 0
         """The initial replication credit that the connecting server has granted, in bytes."""
-        self.level = 0
-        """The common protocol level, after the handshake."""
 
     async def connect(self, expected_id: str, window: int) -> ServerIdentity | None:
         """Perform the handshake as the connecting server. Returns the identity of the other server, or None
@@ -116,7 +112,7 @@ class LinkHandshake:
             wanted=expected_id,
             nonce=secrets.token_bytes(_NONCE_BYTES),
             window=window,
-            level=self._level,
+            level=LEVEL,
         )
         if self._revisions is not None:
             hello.asker = self._revisions.server_id
@@ -129,7 +125,6 @@ class LinkHandshake:
         received = await self._messages.receive_one()
         challenge = _read(internal_pb2.PeerChallenge, received)
         _check_form(challenge.version, challenge.nonce)
-        self.level = min(self._level, challenge.level)
         self._revision = challenge.revision
         self._known_revision = challenge.known_revision
         return sent, received, _identity(challenge.own) if challenge.HasField("own") else None
@@ -163,9 +158,8 @@ class LinkHandshake:
         if other is None and self._purpose is not PeerLinkKind.CLUSTER:
             raise HandshakeError(LinkRefusalReason.MALFORMED, "a server has to identify itself")
         self.window = hello.window
-        self.level = min(self._level, hello.level)
         challenge = internal_pb2.PeerChallenge(
-            version=VERSION, nonce=secrets.token_bytes(_NONCE_BYTES), level=self._level
+            version=VERSION, nonce=secrets.token_bytes(_NONCE_BYTES), level=LEVEL
         )
         if self._revisions is not None:
             challenge.revision = self._revisions.own

@@ -42,13 +42,6 @@ class AddressBook(Protocol):
         """Return the ids of all other known servers."""
 
 
-LEVEL = 1
-"""The protocol level of this version. Two servers use the lower one of their levels.
-
-Level 1 added the timestamps that leaders send on data links and followers echo.
-"""
-
-
 class PeerLinkKind(Enum):
     """The kind of a link, which is also the name of its gRPC method."""
 

@@ -39,7 +39,6 @@ from .data import LinkToFollower, LinkToLeader
 from .handshake import LinkHandshake, check_certificate, check_identity
 from .link import PeerLink
 from .model import (
-    LEVEL,
     AddressBook,
     HandshakeError,
     LinkError,
@@ -84,7 +83,6 @@ class PeerLinkManager:
             RequestDeclinedError if it did nothing. After any other error, the sender must assume that the
             request may have had an effect.
         window: the credit in bytes that this server grants as a follower.
-        level: the protocol level. Tests use a lower one for mixed versions.
         read_cycle: pass this to share read cycles with other connections.
         revisions: the known revisions of the servers' data directories, or None to exchange none.
         timeouts: determines when a silent link is closed. None for the defaults.
@@ -105,7 +103,6 @@ class PeerLinkManager:
         deliver: Callable[[RaftMessageBase], None],
         answer: RequestHandler,
         window: int = link_limits.WINDOW,
-        level: int = LEVEL,
         read_cycle: ReadCycle | None = None,
         revisions: DataDirRevisionStore | None = None,
         timeouts: FailureDetectionTimeouts | None = None,
@@ -119,7 +116,6 @@ class PeerLinkManager:
         self._deliver = deliver
         self._answer = answer
         self._window = window
-        self._level = level
         self.read_cycle = read_cycle or ReadCycle()
         self._revisions = revisions
         self._timeouts = timeouts or FailureDetectionTimeouts()
@@ -300,9 +296,7 @@ class PeerLinkManager:
         identities: list[ServerIdentity] = []
 
         async def ask(server_id: str, pipe: OutgoingPeerCall) -> None:
-            handshake = LinkHandshake(
-                HandshakeChannel(pipe), PeerLinkKind.CLUSTER, self._own(), b"", self._level
-            )
+            handshake = LinkHandshake(HandshakeChannel(pipe), PeerLinkKind.CLUSTER, self._own(), b"")
             with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
                 identities.append(_member(await handshake.ask_claim(server_id)))
 
@@ -433,7 +427,7 @@ class PeerLinkManager:
     def _handshake(
         self, messages: HandshakeChannel, purpose: PeerLinkKind, own: ServerIdentity | None
     ) -> LinkHandshake:
-        return LinkHandshake(messages, purpose, own, self._secret, self._level, self._revisions)
+        return LinkHandshake(messages, purpose, own, self._secret, self._revisions)
 
     # Incoming connections
 
@@ -496,7 +490,7 @@ class PeerLinkManager:
                     raise HandshakeError(
                         LinkRefusalReason.MALFORMED, f"a window of {handshake.window} bytes is out of range"
                     )
-                link = LinkToFollower(messages, other, self.read_cycle, handshake.window, handshake.level)
+                link = LinkToFollower(messages, other, self.read_cycle, handshake.window)
             elif purpose is PeerLinkKind.PUBLISH:
                 call.raise_max_message(link_limits.MAX_PAYLOAD_BYTES)
                 link = PublishLink(messages, other, self.read_cycle)

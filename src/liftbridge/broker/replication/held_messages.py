@@ -25,14 +25,14 @@ Invariants:
 - A message that NATS delivers to either leader is stored once, as long as both are alive and connected.
 - A new leader waits for its predecessor only for a short time.
 - Held messages that no successor requests are dropped, counted and logged, and are never acked.
-- The new leader reports a possible loss as a gap. If its version is too old for that, the old leader does.
+- The new leader reports a possible loss as a gap.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 
 import trio
@@ -41,7 +41,6 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
-from liftbridge.core.metadata.features import STANDBY_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.nats_gaps import Gap, encode_gap
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
@@ -74,9 +73,7 @@ class EndedLeadership:
         epoch, next_offset: the leader epoch in which this broker led, and the end of its log.
         release: stops the messages that come from subscriptions shared with other partitions.
         refused: the sink's count of refused messages when it began to hold.
-        unreported: the partition's unreported gap. The successor needs it from here during an upgrade,
-            because the metadata does not record gaps until the upgrade is finished.
-        record_loss: records a possible loss, given its reason, if `successor` is too old to do so itself.
+        unreported: the partition's unreported gap, which the successor's metadata may not have yet.
     """
 
     name: str
@@ -88,8 +85,6 @@ class EndedLeadership:
     release: Callable[[], None] = lambda: None
     refused: int = 0
     unreported: Gap | None = None
-    successor: str = ""
-    record_loss: Callable[[str], None] | None = None
 
 
 @dataclass(eq=False)
@@ -162,7 +157,7 @@ class HeldMessageBuffer:
         return brokers.alive(broker) and not brokers.impairment(broker)
 
     def loss_reason(self, peer: str, left: internal_pb2.PartitionLeft | None, *, is_joined: bool) -> str:
-        """Return why a transfer to or from `peer` may have lost messages, or "".
+        """Return why a transfer from `peer` may have lost messages, or "".
 
         `is_joined` says that both leaders were in one queue group.
         """
@@ -181,20 +176,10 @@ class HeldMessageBuffer:
     def hold(self, key: PartitionKey, leadership: EndedLeadership) -> None:
         """Keep the messages of an ended leadership until the partition's new leader asks for them."""
         assert key not in self._held, f"{leadership.name} still has held messages from an earlier transfer"
-        # Decide now, because the successor may be upgraded or removed before the messages expire.
-        successor = self._controller.state.brokers.get(leadership.successor)
-        if successor is None or successor.feature_level >= STANDBY_LEVEL:
-            leadership = replace(leadership, record_loss=None)
         expiry = trio.current_time() + self.timeouts.transfer_expiry
         interruptions = self._ingest.interruptions if self._ingest.is_intact else None
         self._held[key] = _HeldPartitionMessages(leadership, leadership.sids, expiry, interruptions)
         self._wakeup.set()
-
-    def _report_loss(self, leadership: EndedLeadership, left: internal_pb2.PartitionLeft | None) -> None:
-        """Report a possible loss for an older successor. `left` is None if it never fetched the messages."""
-        reason = self.loss_reason(leadership.successor, left, is_joined=True)
-        if reason and leadership.record_loss is not None:
-            leadership.record_loss(reason)
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
         """Wait until the held messages of these partitions are fetched by their new leaders, or expire."""
@@ -279,7 +264,6 @@ class HeldMessageBuffer:
                 if held.until <= now:
                     del self._held[key]
                     self._drop(held, "its new leader has not asked for")
-                    self._report_loss(held.leadership, None)
             with trio.move_on_at(min((held.until for held in self._held.values()), default=float("inf"))):
                 await self._wakeup.wait()
 
@@ -310,7 +294,7 @@ class HeldMessageBuffer:
             if size > MAX_RESPONSE_BYTES and size > len(held.messages):
                 answer.partitions.add(partition=encode_key(key), later=True)
                 continue
-            left = answer.partitions.add(
+            answer.partitions.add(
                 partition=encode_key(key),
                 messages=held.messages,
                 overflowed=held.leadership.sink.counts.messages_refused > held.leadership.refused,
@@ -318,9 +302,8 @@ class HeldMessageBuffer:
                 unreported_gap=encode_gap(held.leadership.unreported),
                 next_offset=held.leadership.next_offset,
                 unordered=self._ingest.has_migrated_within(self.timeouts.transfer_start),
+                nats_cluster=self._ingest.cluster_name,
             )
-            self._report_loss(held.leadership, left)  # first, or it reads `nats_cluster` as the peer's
-            left.nats_cluster = self._ingest.cluster_name
             del self._held[key]
             held.taken.set()
         return answer

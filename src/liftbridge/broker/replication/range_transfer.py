@@ -144,10 +144,10 @@ async def ask_range(
         unclean_epoch=replica.metadata.unclean_epoch,
     )
     kind = READ_RANGE if broker in replica.metadata.replicas else READ_DEPARTING
-    return await request_range(requests, broker, kind, question)
+    return await _request_range(requests, broker, kind, question)
 
 
-async def request_range(
+async def _request_range(
     requests: RequestRouter,
     broker: str,
     kind: PeerRequest[internal_pb2.ReadRange, internal_pb2.RangeAnswer],

@@ -1,22 +1,15 @@
 """Asks a replica to verify a range of its log, before another server deletes its own copy of that range.
 
-A replica that finds damage repairs it from that copy. Releases before 0.7.0 decline the request. They are
-asked to send the messages instead, which also makes them read the range, but they repair damage only from
-current replicas.
+A replica that finds damage repairs it from that copy.
 
-Tests: tests/virtual/test_virtual_departures.py, tests/system/clustering/test_mixed_departures.py.
+Tests: tests/virtual/test_virtual_departures.py.
 """
 
 from __future__ import annotations
 
 import trio
 
-from liftbridge.broker.replication.range_transfer import (
-    READ_RANGE,
-    RangeRequestRefusedError,
-    request_range,
-    suppliable_end_for,
-)
+from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, suppliable_end_for
 from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.broker.replication.replica import RepairableReplica
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
@@ -39,12 +32,7 @@ async def ask_to_verify(
     first = question.range.first
     answer = await requests.ask(broker, VERIFY_RANGE, question, REQUEST_TIMEOUT)
     if isinstance(answer, NoResponse):
-        if not answer.declined:
-            raise RangeRequestRefusedError(answer.reason)
-        pieces, log_start = await request_range(requests, broker, READ_RANGE, question.range)
-        end = pieces[-1].next_offset
-        lacking = joined((each.first, each.next_offset) for each in pieces if each.damaged)
-        return ReadReport(first, end, lacking, shared_end=end, log_start=log_start)
+        raise RangeRequestRefusedError(answer.reason)
     if answer.refusal or answer.next <= first:
         raise RangeRequestRefusedError(answer.refusal or "its answer is empty")
     damaged = joined((each.first, each.next) for each in answer.damaged)

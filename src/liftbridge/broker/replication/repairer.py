@@ -33,7 +33,6 @@ from liftbridge.broker.replication.hole_fetcher import HoleFetcher
 from liftbridge.broker.replication.replica import KEPT_ASIDE, RepairableReplica
 from liftbridge.broker.requests import RequestRouter
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.features import MANIFEST_LEVEL
 from liftbridge.core.metadata.stream_operations import GiveUpOffsetsOperation
 from liftbridge.core.offset_ranges import OffsetRanges, joined, named_ranges, overlap, without
 from liftbridge.core.replication.verdict import may_give_up
@@ -405,27 +404,13 @@ class DamagedLogRepairer:
         accepted = overlap(partition.log.promised.accepted, without(holes, fetched.ranges))
         if not accepted or not fetched.has_asked_for_all:
             return ()
-        # Do not wait for servers of earlier releases. They refuse range requests while they are out of sync,
-        # and the hole itself may be what keeps them out of sync.
-        running = [
-            broker.id
-            for broker in state.brokers.values()
-            if broker.alive and broker.feature_level >= MANIFEST_LEVEL
-        ]
+        running = [broker.id for broker in state.brokers.values() if broker.alive]
         if not may_give_up(fetched.unanswered, running, matches_leader=partition.matches_leader):
             return ()
         for offsets in accepted:
             operation = GiveUpOffsetsOperation(
                 stream.name, stream.stream_id, metadata.id, *offsets, metadata.leader_epoch
             )
-            if not state.permits(operation):
-                logger.warning(
-                    "%s: the offsets %s are given up on this server only, because the upgrade of the cluster "
-                    "is not finished. A replica that returns with them keeps them",
-                    partition,
-                    named_ranges(accepted),
-                )
-                break
             try:
                 await self._controller.propose(operation)
             except MetadataError as error:

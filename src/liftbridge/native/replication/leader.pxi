@@ -40,7 +40,6 @@ cdef class LeaderStateMachineBase:
     cdef object fence(self, FetchPosition fetch):
         if fetch.leader_epoch > self.epoch or fetch.last_epoch > self.epoch:
             # Checked before `retired`, because this broker may have been re-elected without knowing it yet.
-            # Followers up to version 0.4.0 would remove the batches of a newer epoch if they were told to.
             return FenceReason.UNKNOWN_LEADER_EPOCH
         if self.retired:
             return FenceReason.NOT_LEADING

@@ -121,12 +121,6 @@ class Coverage:
         """Report a period in which no-ack messages are known to have been lost."""
         self._report(Gap(since_ns - GAP_MARGIN, until_ns, reason))
 
-    def record_loss(self, since_ns: int, reason: str, *, is_reported: bool) -> None:
-        """Record a gap from `since_ns` until now, without changing the open gap."""
-        lost = Coverage(self._replica, self._recorder)
-        lost.begin(since_ns, reason)
-        lost.end(is_reported=is_reported)
-
     def add_unreported(self, gap: Gap) -> None:
         self._add(GapRecord(unreported=gap._replace(reason="")))
 

@@ -15,8 +15,6 @@ Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cl
 
 from __future__ import annotations
 
-from functools import partial
-
 import trio
 
 from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
@@ -580,7 +578,6 @@ class NatsIntake:
         self.end_gap()
         self._transition(IntakeEvent.TRANSFER)
         self.subscriptions = None
-        since = replica.log.last_timestamp
         leadership = EndedLeadership(
             name=str(self),
             sink=subscriptions.sink,
@@ -591,10 +588,6 @@ class NatsIntake:
             next_offset=replica.log.next_offset,
             refused=self.director.refused_before_queueing,
             unreported=self.coverage.unreported,
-            successor=replica.metadata.leader,
-            record_loss=None
-            if replica.metadata.readonly
-            else partial(self.coverage.record_loss, since, is_reported=self.gets_no_ack),
         )
         self.unsubscribe()
         return leadership
