@@ -8,9 +8,7 @@ Tests: tests/client/cluster_api/test_client_operators.py.
 
 from __future__ import annotations
 
-from liftbridge.broker.api.cluster_status import describe_cluster
 from liftbridge.broker.api.explaining import ExplainHandler
-from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster_admin.leaders import ClusterAdmin
@@ -24,7 +22,10 @@ from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.restoring.handler import RestoreHandler
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.status.cluster_status import describe_cluster
+from liftbridge.broker.status.reports import HealthReportCollector
 from liftbridge.broker.stream_admin.editing import StreamAdmin, warn_about_overlap
+from liftbridge.broker.stream_info.describer import StreamDescriber
 from liftbridge.broker.stream_info.inventories import InventoryCollector
 from liftbridge.broker.stream_info.settings import requested_settings
 from liftbridge.core.metadata.moves import PlannedReplicaMove
@@ -40,7 +41,8 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self,
         services: ServiceRegistry,
         streams: StreamAdmin,
-        health: ClusterHealthCollector,
+        reports: HealthReportCollector,
+        describer: StreamDescriber,
         groups: GroupAdmin,
         readers: DescribeReadersHandler,
         restoring: RestoreHandler,
@@ -61,7 +63,8 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self._erasing = erasing
         self._explaining = explaining
         self._queues = queues
-        self._health = health
+        self._reports = reports
+        self._describer = describer
         self._groups = groups
         self._readers = readers
         self._restoring = restoring
@@ -79,12 +82,12 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def Status(
         self, input_message: cluster_pb2.StatusRequest, request: RpcRequest
     ) -> cluster_pb2.StatusResponse:
-        return await describe_cluster(self._controller, self._data.cluster_id, self._health, self._upgrade)
+        return await describe_cluster(self._controller, self._data.cluster_id, self._reports, self._upgrade)
 
     async def DescribeStreams(
         self, input_message: cluster_pb2.DescribeStreamsRequest, request: RpcRequest
     ) -> cluster_pb2.DescribeStreamsResponse:
-        return await self._health.describe(input_message)
+        return await self._describer.describe(input_message)
 
     async def FetchInventory(
         self, input_message: cluster_pb2.FetchInventoryRequest, request: RpcRequest

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 
 import trio
 
-from liftbridge.broker.api.server_health import ClusterHealthCollector
+from liftbridge.broker.cluster.live_servers import ask_live
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
@@ -43,12 +43,12 @@ EXPLAIN = PeerRequest("replicas.explain", internal_pb2.ExplainQuestion, _Respons
 class ExplainHandler:
     """The handler of `ExplainMessage`, and of the related requests from other servers."""
 
-    def __init__(self, services: ServiceRegistry, health: ClusterHealthCollector) -> None:
+    def __init__(self, services: ServiceRegistry) -> None:
         self._controller = services[ClusterService].controller
         self._replicas = services[PartitionService].replicas
         self._pausing = services[PartitionService].pausing
-        self._health = health
-        services[ClusterService].cluster.requests.serve(EXPLAIN, self._answer)
+        self._cluster = services[ClusterService].cluster
+        self._cluster.requests.serve(EXPLAIN, self._answer)
 
     async def explain(self, request: cluster_pb2.ExplainMessageRequest) -> _Response:
         """Return the history of a message. Raises MetadataError."""
@@ -80,7 +80,7 @@ class ExplainHandler:
         question = internal_pb2.ExplainQuestion(
             stream_id=stream.stream_id.bytes, partition=metadata.id, offset=offset
         )
-        responses = await self._health.ask_live(metadata.replicas, EXPLAIN, question)
+        responses = await ask_live(self._cluster, metadata.replicas, EXPLAIN, question)
         return {
             broker: _unknown(each.reason) if isinstance(each, NoResponse) else each
             for broker, each in responses.items()

@@ -18,7 +18,6 @@ from liftbridge.broker.api.client_servicer import ApiServicer
 from liftbridge.broker.api.cluster_servicer import ClusterServicer
 from liftbridge.broker.api.explaining import ExplainHandler
 from liftbridge.broker.api.queue_servicer import QueueServicer
-from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.authorizer import identity_of
@@ -54,7 +53,9 @@ from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.restoring.handler import RestoreHandler
 from liftbridge.broker.restoring.state_stores import ClusterStateStores
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
+from liftbridge.broker.status.reports import HealthReportCollector
 from liftbridge.broker.stream_admin.editing import StreamAdmin
+from liftbridge.broker.stream_info.describer import StreamDescriber
 from liftbridge.broker.stream_info.metadata_responses import MetadataResponseBuilder
 from liftbridge.broker.stream_info.offsets import PartitionOffsetLookup
 from liftbridge.broker.subscriptions.group_losses import GroupLossCounter
@@ -88,11 +89,12 @@ class ApiService(BaseServerService):
         self._groups = ConsumerGroupManager(controller, services.config.groups)
         self._stream_admin = StreamAdmin(services)
         self._erasing = EraseHandler(services)
-        self._health = ClusterHealthCollector(
+        self._describer = StreamDescriber(services)
+        self._reports = HealthReportCollector(
             services, lambda: () if self._group_lags is None else self._group_lags.stuck_groups()
         )
         self._losses = GroupLossCounter()
-        self._explaining = ExplainHandler(services, self._health)
+        self._explaining = ExplainHandler(services)
         authorizer = services[AccessControlService].authorizer
         self._subscriptions = SubscriptionRegistry(controller.broker, authorizer, self._losses)
         self._publishers = PublisherRegistry(
@@ -165,7 +167,7 @@ class ApiService(BaseServerService):
         self.tasks.start_soon(retrying, "cursors", cursors.warm)
         listing = ClusterCursorLister(state, cursors, requests)
         offsets = PartitionOffsetLookup(
-            controller, replicas, partitions.pausing, self._health.describe, requests
+            controller, replicas, partitions.pausing, self._describer.describe, requests
         )
         missing_cursors = CursorInitializer(state, cursors, requests)
         group_starts = GroupStartPositionWriter(state, cursors, missing_cursors, listing, offsets)
@@ -204,12 +206,19 @@ class ApiService(BaseServerService):
         operators = ClusterServicer(
             self._services,
             self._stream_admin,
-            self._health,
+            self._reports,
+            self._describer,
             GroupAdmin(controller, cursors, listing, offsets, backlogs),
             DescribeReadersHandler(
-                controller, listing, offsets, backlogs, self._subscriptions, self._health, workers.admin
+                controller,
+                listing,
+                offsets,
+                backlogs,
+                self._subscriptions,
+                self._cluster_service.cluster,
+                workers.admin,
             ),
-            RestoreHandler(self._services, stores, self._health.describe),
+            RestoreHandler(self._services, stores, self._describer.describe),
             erasing=self._erasing,
             queues=workers.admin,
             explaining=self._explaining,

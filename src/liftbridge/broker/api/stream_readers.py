@@ -19,7 +19,8 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.api.server_health import ClusterHealthCollector
+from liftbridge.broker.cluster.cluster import ClusterMember
+from liftbridge.broker.cluster.live_servers import ask_live
 from liftbridge.broker.cursors.listing import PAGE_SIZE, ClusterCursorLister, StreamPartition
 from liftbridge.broker.cursors.store import NO_POSITION
 from liftbridge.broker.groups.admin import describe_members, describe_position, reader_position
@@ -83,7 +84,7 @@ class DescribeReadersHandler:
         offsets: PartitionOffsetLookup,
         backlogs: BacklogLookup,
         subscriptions: SubscriptionRegistry,
-        health: ClusterHealthCollector,
+        cluster: ClusterMember,
         queues: QueueAdmin,
     ) -> None:
         self._controller = controller
@@ -92,7 +93,7 @@ class DescribeReadersHandler:
         self._offsets = offsets
         self._backlogs = backlogs
         self._subscriptions = subscriptions
-        self._health = health
+        self._cluster = cluster
         self._queues = queues
 
     async def describe(self, request: cluster_pb2.DescribeReadersRequest) -> _Response:
@@ -131,8 +132,8 @@ class DescribeReadersHandler:
         partitions: Collection[int],
     ) -> None:
         servers = {broker for number in partitions for broker in stream.partitions[number].replicas}
-        responses = await self._health.ask_live(
-            sorted({self._controller.broker, *servers}), SUBSCRIPTIONS, request
+        responses = await ask_live(
+            self._cluster, sorted({self._controller.broker, *servers}), SUBSCRIPTIONS, request
         )
         for broker, each in responses.items():
             if isinstance(each, NoResponse):
@@ -148,8 +149,12 @@ class DescribeReadersHandler:
     ) -> None:
         members = {each.id for each in self._state.brokers.values() if each.state is not BrokerState.REMOVED}
         leaders = {partition.leader for partition in stream.partitions}
-        responses = await self._health.ask_live(
-            sorted({self._controller.broker, *members}), PUBLISHERS, request, FeatureLevel.PUBLISHERS
+        responses = await ask_live(
+            self._cluster,
+            sorted({self._controller.broker, *members}),
+            PUBLISHERS,
+            request,
+            FeatureLevel.PUBLISHERS,
         )
         sources = cluster_pb2.MessageSources()
         has_all_leaders = "" not in leaders

@@ -1,7 +1,7 @@
 """Builds the response of `Status`: the brokers, the controller, and all problems.
 
 The response combines the metadata, which this server has, with the reports of all servers
-(`server_health.py`). It lists at most `MAX_LISTED` partitions with problems, the worst first.
+(`reports.py`). It lists at most `MAX_LISTED` partitions with problems, the worst first.
 
 Tests: tests/cli/clusters/test_cli_health.py.
 """
@@ -16,12 +16,12 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.api.blocked_elections import ELECTION_WAITS
-from liftbridge.broker.api.server_health import MAX_LISTED, ClusterHealthCollector, write_problem
 from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import metadata_problem
 from liftbridge.broker.partitions.removal import COPY_KEPT
+from liftbridge.broker.status.reports import HealthReportCollector
+from liftbridge.broker.stream_info.problems import ELECTION_WAITS, MAX_LISTED, partition_problem
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.partition_problems import PartitionProblem, with_problems
@@ -50,7 +50,7 @@ class _TroubledPartition:
 async def describe_cluster(
     controller: MetadataController,
     cluster_id: uuid.UUID | None,
-    server_health: ClusterHealthCollector,
+    reports: HealthReportCollector,
     upgrade: UpgradeManager,
 ) -> cluster_pb2.StatusResponse:
     """Build the cluster status. Without a controller, it shows the last metadata that this server knew."""
@@ -68,7 +68,7 @@ async def describe_cluster(
     # Run both queries concurrently, because each may have to wait for an unresponsive server.
     async with trio.open_nursery() as nursery:
         nursery.start_soon(describe_upgrade)
-        health, silent = await server_health.of_all()
+        health, silent = await reports.of_all()
     brokers = [each for each in state.brokers.values() if each.state is not BrokerState.REMOVED]
     response = cluster_pb2.StatusResponse(
         cluster_id=str(cluster_id or ""),
@@ -193,7 +193,7 @@ def _describe_problems(
         entry = _describe(row)
         problem = metadata_problem(row.stream, row.partition)
         if problem is not None and all(each.cause != ELECTION_WAITS for each in row.problems):
-            write_problem(entry.problems.add(broker=own), problem)
+            entry.problems.append(partition_problem(row.stream.name, row.partition.id, problem, own).problem)
         response.troubled.append(entry)
 
 

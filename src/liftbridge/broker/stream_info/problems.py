@@ -1,7 +1,8 @@
-"""Explains why a partition has no leader although an eligible replica is running.
+"""Describes the problems of partitions, for `Status` and `DescribeStreams`.
 
-The metadata cannot show that, so the controller adds the verdict of `core/metadata/comparison.py` to its
-reports. It replaces the problem `no_leader`, whose advice would be to start servers that are running.
+The metadata cannot show why a partition has no leader although an eligible replica is running, so the
+controller adds the verdict of `core/metadata/comparison.py` to its reports. It replaces the problem
+`no_leader`, whose advice would be to start servers that are running.
 
 Tests: tests/virtual/test_virtual_doubtful_logs.py.
 """
@@ -12,16 +13,35 @@ from collections.abc import Container
 from itertools import islice
 
 from liftbridge.broker.cluster.cluster import ClusterMember
+from liftbridge.broker.partition_health import PartitionHealthProblem
 from liftbridge.core.metadata.comparison import Wait
 from liftbridge.proto import cluster_pb2
 
 ELECTION_WAITS = "election_waits"
+# The maximum number of partition problems in a response.
+MAX_LISTED = 1000
+
+
+def partition_problem(
+    stream: str, partition: int, problem: PartitionHealthProblem, broker: str
+) -> cluster_pb2.PartitionProblem:
+    """Return the entry for a problem that `broker` reports."""
+    encoded = cluster_pb2.Problem(
+        cause=problem.cause.value,
+        reason=problem.reason,
+        advice=problem.advice,
+        stores=problem.stores,
+        reads=problem.reads,
+        since=problem.since_ns,
+        broker=broker,
+    )
+    return cluster_pb2.PartitionProblem(stream=stream, partition=partition, problem=encoded)
 
 
 def blocked_elections(
-    cluster: ClusterMember, broker: str, streams: Container[str], limit: int
+    cluster: ClusterMember, broker: str, streams: Container[str]
 ) -> list[cluster_pb2.PartitionProblem]:
-    """Return what up to `limit` elections of `streams` wait for, if this server is the controller."""
+    """Return what up to `MAX_LISTED` elections of `streams` wait for, if this server is the controller."""
     blocked = cluster.sessions.blocked_elections() if cluster.is_running else []
     problems = (
         cluster_pb2.PartitionProblem(
@@ -30,7 +50,7 @@ def blocked_elections(
         for stream, partition, wait in blocked
         if stream.name in streams
     )
-    return list(islice(problems, limit))
+    return list(islice(problems, MAX_LISTED))
 
 
 def _explain(stream: str, wait: Wait, broker: str) -> cluster_pb2.Problem:

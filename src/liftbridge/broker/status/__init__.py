@@ -1,0 +1,4 @@
+"""The status of the cluster, which any server can tell.
+
+`reports.py` asks each server for its problems, and `cluster_status.py` combines those with the metadata.
+"""
