@@ -36,6 +36,8 @@ RELEASES = {
 COMMIT = RELEASES["0.1.0"]
 # The releases with a lower feature level, from which an upgrade has to be finished, and the last of them.
 LOWER_LEVEL = [version for version in RELEASES if version < "0.9.0"]
+# The releases from which servers can be upgraded one at a time, and to which they can go back.
+ROLLING = ["0.7.0", "0.8.0"]
 LATEST = RELEASES["0.8.0"]
 # Read at import, because `prebuild.py` has threads and `sysconfig` returns None while another one loads it.
 _ABI = sysconfig.get_config_var("SOABI")
@@ -70,15 +72,16 @@ def require_commit(commit: str) -> None:
         pytest.skip(reason)
 
 
+def stored_files(server) -> dict[Path, bytes]:
+    """Return the content of a server's data directory, without the files that belong to its process."""
+    paths = (path for path in server.data_dir.rglob("*") if path.is_file())
+    own = (server.data_dir / "lock", server.data_dir / "nats")
+    return {path: path.read_bytes() for path in paths if not any(map(path.is_relative_to, own))}
+
+
 def assert_refuses(server, version: str) -> None:
     """A released version does not start on the directory of a stopped server, and changes no data."""
-
-    def stored() -> dict[Path, bytes]:
-        paths = (path for path in server.data_dir.rglob("*") if path.is_file())
-        own = (server.data_dir / "lock", server.data_dir / "nats")  # of the process
-        return {path: path.read_bytes() for path in paths if not any(map(path.is_relative_to, own))}
-
-    before, first_line = stored(), len(server.lines)
+    before, first_line = stored_files(server), len(server.lines)
     server.environment = environment(RELEASES[version])
     server.spawn()
     assert server.wait_end() != 0
@@ -86,7 +89,7 @@ def assert_refuses(server, version: str) -> None:
         "start the version that wrote it" if version < "0.4.0" else "Nothing was changed; start liftbridge"
     )
     until(lambda: advice in "".join(server.lines[first_line:]))
-    assert stored() == before
+    assert stored_files(server) == before
 
 
 def _build(commit: str, optimized: bool, target: Path) -> None:

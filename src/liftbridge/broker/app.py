@@ -200,7 +200,10 @@ class LiftbridgeServer:
                 config.data_dir,
             )
         await trio.to_thread.run_sync(refuse_foreign_data, config.data_dir)
-        data = await trio.to_thread.run_sync(DataDirectory.open, config.data_dir, config.clustering.server_id)
+        # An empty directory stays empty if the server may not join the cluster (`MinimumLevelGuard`).
+        data = await trio.to_thread.run_sync(
+            partial(DataDirectory.open, config.data_dir, config.clustering.server_id, stores_new_id=False)
+        )
         try:
             yield data
         finally:

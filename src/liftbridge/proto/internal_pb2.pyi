@@ -1795,18 +1795,20 @@ class CompactionAnswer(_message.Message):
     def __init__(self, clean: _Optional[int] = ..., now_ns: _Optional[int] = ...) -> None: ...
 
 class PeerIdentity(_message.Message):
-    __slots__ = ("server_id", "node_id", "cluster_id", "incarnation", "led")
+    __slots__ = ("server_id", "node_id", "cluster_id", "incarnation", "led", "feature_level")
     SERVER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     LED_FIELD_NUMBER: _ClassVar[int]
+    FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     server_id: str
     node_id: int
     cluster_id: bytes
     incarnation: bytes
     led: bool
-    def __init__(self, server_id: _Optional[str] = ..., node_id: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., incarnation: _Optional[bytes] = ..., led: bool = ...) -> None: ...
+    feature_level: int
+    def __init__(self, server_id: _Optional[str] = ..., node_id: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., incarnation: _Optional[bytes] = ..., led: bool = ..., feature_level: _Optional[int] = ...) -> None: ...
 
 class PeerHello(_message.Message):
     __slots__ = ("version", "own", "wanted", "nonce", "window", "level", "asker", "revision", "known_revision")

@@ -1,7 +1,7 @@
 """This server as a member of its cluster: creates the parts of this package, and runs their tasks.
 
-`open` loads the metadata (`startup.py`), and `run` registers the server and keeps its session. The membership
-ends with `shutdown.py` or `removal.py`.
+`open` loads the metadata (`startup.py`), `wait_minimum_level` upgrades that of an old release, and `run`
+registers the server and keeps its session. The membership ends with `shutdown.py` or `removal.py`.
 
 A single-server cluster runs the same code without peers.
 
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import uuid
+from functools import partial
 
 import trio
 
@@ -33,6 +34,7 @@ from liftbridge.broker.cluster.members.removal import RemovalWatcher
 from liftbridge.broker.cluster.registration import BrokerRegistrationTask
 from liftbridge.broker.cluster.safeguards.duplicate_ids import DuplicateIdDetector
 from liftbridge.broker.cluster.safeguards.former_members import FormerMemberGuard
+from liftbridge.broker.cluster.safeguards.level_survey import LevelSurvey
 from liftbridge.broker.cluster.safeguards.lost_replicas import finish_loss_report, lost_replicas
 from liftbridge.broker.cluster.safeguards.namespace_conflicts import NamespaceConflictDetector
 from liftbridge.broker.cluster.safeguards.revision_exchange import REVISION, DataDirRevisionBroadcaster
@@ -45,7 +47,7 @@ from liftbridge.broker.datadir.manifest import store_manifest
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER
 from liftbridge.broker.metadata.initial_journal import expected_refill
-from liftbridge.broker.peers import PeerLinkManager, ServerIdentity
+from liftbridge.broker.peers import AddressBook, PeerLinkManager, ServerIdentity
 from liftbridge.broker.requests import DetourTable, RequestRouter, UnreachableError
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
@@ -112,16 +114,16 @@ class ClusterMember:
         self.requests = RequestRouter(data.server_id, self.detours.send, self.detours.linked, self._leader_of)
         self.timeouts = FailureDetectionTimeouts(config.clustering.session_timeout / SECOND)
         self.lease = PartitionLeaderLease(self.timeouts.lease)
-        self.peers = PeerLinkManager(
-            self._identity,
+        self._create_links = partial(
+            PeerLinkManager,
             secret=secret,
             ssl_context=services[AccessControlService].peer_tls,
-            whereabouts=self._address_book,
-            deliver=self._deliver,
             answer=self.requests.dispatch,
             read_cycle=services.read_cycle,
-            revisions=self._revisions,
             timeouts=self.timeouts,
+        )
+        self.peers: PeerLinkManager = self._create_links(
+            self._identity, whereabouts=self._address_book, deliver=self._deliver, revisions=self._revisions
         )
         self._revision_exchange = DataDirRevisionBroadcaster(self._revisions, self.requests)
         rejoining = RejoinState(data, config.clustering.rejoin or "")
@@ -132,6 +134,7 @@ class ClusterMember:
             self._address_book,
             self._former_members,
             rejoining,
+            LevelSurvey(data.server_id, self._incarnation, self.peers, self._guest_links),
             self.timeouts,
         )
         self._conflicts = NamespaceConflictDetector(data, self._discovery, self.peers)
@@ -173,9 +176,9 @@ class ClusterMember:
     @property
     def wait_reason(self) -> str:
         """Why this server is not an active member yet. Empty when it is."""
-        if self._controller is None:
+        if self._sessions is None:
             return self._startup.search.reason
-        if self._sessions is None or self._sessions.active:
+        if self._sessions.active:
             return ""
         if missing := sorted({*self._address_book.anybody()} - {*self.peers.linked}):
             return f"there is no link to {', '.join(map(self._address_book.described, missing))}"
@@ -207,6 +210,36 @@ class ClusterMember:
         await self._revision_exchange.renew()
         return self._controller
 
+    async def wait_minimum_level(self) -> None:
+        """Take part in Raft, and in nothing else, until `FeatureLevel.MINIMUM` is in effect.
+
+        Waits without a time limit. Raises BootstrapError.
+        """
+        guard = self._startup.minimum_level
+        if not guard.has_to_wait(self.controller):
+            return
+        await self._refuse_conflicts()
+        # These tasks end here, because the next services expect the metadata to stand still as they start.
+        async with trio.open_nursery() as nursery:
+            await self._start_consensus(nursery)
+            nursery.start_soon(self._duplicates.run)
+            nursery.start_soon(self._conflicts.refuse_wrong_directory, self.controller.consensus)
+            nursery.start_soon(self.removal.refuse_when_outdated)
+            await guard.wait(self.controller)
+            nursery.cancel_scope.cancel()
+
+    async def _refuse_conflicts(self) -> None:
+        await self._conflicts.refuse_duplicate(self._startup.discovery_started_at)
+        if not self._startup.is_new_member:
+            await self._conflicts.refuse_second_cluster(self._startup.discovery_started_at)
+            await self._former_members.check_start()
+
+    async def _start_consensus(self, nursery: trio.Nursery) -> None:
+        await nursery.start(self.peers.run)
+        await nursery.start(self._discovery.run)
+        nursery.start_soon(self.controller.consensus.run, self.timeouts.raft_tick)
+        await self._discovery.ask()
+
     async def run(
         self,
         partitions: LocalPartitionCallbacks,
@@ -223,10 +256,7 @@ class ClusterMember:
             unfit: whether it is already known that this server cannot store messages.
         """
         controller = self.controller
-        await self._conflicts.refuse_duplicate(self._startup.discovery_started_at)
-        if not self._startup.is_new_member:
-            await self._conflicts.refuse_second_cluster(self._startup.discovery_started_at)
-            await self._former_members.check_start()
+        await self._refuse_conflicts()
         record = await self._build_registration(partitions.positions, power_lost=power_lost)
         registration = self._registration = BrokerRegistrationTask(
             controller, record, lambda: not self.sessions.state.is_fit
@@ -252,10 +282,7 @@ class ClusterMember:
         self.requests.serve(FORCE, sessions.answer_force)
         self.requests.serve(REVISION, self._revision_exchange.answer)
         async with trio.open_nursery() as nursery:
-            await nursery.start(self.peers.run)
-            await nursery.start(self._discovery.run)
-            nursery.start_soon(controller.consensus.run, self.timeouts.raft_tick)
-            await self._discovery.ask()
+            await self._start_consensus(nursery)
             task_status.started()
             reassigner = ReplicaReassigner(controller, self.requests, self.internal_factors)
             raft = controller.consensus
@@ -384,8 +411,16 @@ class ClusterMember:
         core = controller.consensus.core
         has_controller = core.leader is not None
         return ServerIdentity(
-            self._data.server_id, core.node_id, cluster_id, self._incarnation, has_controller
+            self._data.server_id,
+            core.node_id,
+            cluster_id,
+            self._incarnation,
+            has_controller,
+            controller.state.feature_level,
         )
+
+    def _guest_links(self, guest: ServerIdentity, address_book: AddressBook) -> PeerLinkManager:
+        return self._create_links(lambda: guest, whereabouts=address_book, deliver=lambda _: None)
 
     def _announcement(self) -> ServerAnnouncement:
         (host, port), *others = self._addresses.servers

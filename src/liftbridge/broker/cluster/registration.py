@@ -9,6 +9,7 @@ wrong machine, fitness or impairment, and while it is impaired and could leave m
 Invariants:
 - The record belongs to this process, or `epoch` is None. Without an epoch, the broker neither leads nor
   follows partitions.
+- `epoch` is also None until this server has applied `FeatureLevel.MINIMUM` (`minimum_level.py`).
 - No registration takes a leadership from this process, which has to hand over what it has acked.
 
 Some brokers can never register: those with a version that the cluster no longer supports, and those that were
@@ -27,7 +28,6 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.broker_operations import Impairment, RegisterBrokerOperation, ShutdownKind
-from liftbridge.core.metadata.features import TOPOLOGY_LEVEL
 from liftbridge.core.metadata.impairments import can_leave_an_isr, could_be_replaced
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -69,10 +69,11 @@ class BrokerRegistrationTask:
     @property
     def epoch(self) -> int | None:
         """The broker epoch of this process. None while it is not registered."""
-        record = self._controller.state.brokers.get(self._record.broker)
+        state = self._controller.state
+        record = state.brokers.get(self._record.broker)
         if record is None or record.incarnation != self._record.incarnation:
             return None
-        return record.epoch
+        return record.epoch if state.in_effect(FeatureLevel.MINIMUM) else None
 
     def set_impairment(self, impairment: Impairment) -> None:
         if impairment is not self.impairment:
@@ -111,8 +112,7 @@ class BrokerRegistrationTask:
             return True
         state = self._controller.state
         record = state.brokers[self._record.broker]
-        is_current = (record.machine, record.unfit) == (self._record.machine, self._is_unfit())
-        return state.in_effect(TOPOLOGY_LEVEL) and not is_current
+        return (record.machine, record.unfit) != (self._record.machine, self._is_unfit())
 
     async def run(self) -> None:
         """Keep this broker registered until cancelled."""

@@ -1,7 +1,8 @@
 """The service that loads the cluster's metadata and makes this server a member.
 
-Startup has two steps. `start` loads the metadata, which the server needs to open its partitions. `join` makes
-the server a member later, once it is able to respond to the other servers.
+Startup has two steps. `start` loads the metadata, which the server needs to open its partitions, and
+returns only when the minimum feature level is in effect (`minimum_level.py`). `join` makes the server a
+member later, once it is able to respond to the other servers.
 
 Tests: tests/system/clustering/test_cluster.py, tests/virtual/test_virtual_leadership_transfer.py.
 """
@@ -68,6 +69,7 @@ class ClusterService(BaseServerService):
         self.upgrade = UpgradeManager(self.controller, self._data, cluster.requests, delay)
         self._is_open = True
         await self.upgrade.open()
+        await cluster.wait_minimum_level()
 
     async def join(self, partitions: LocalPartitionCallbacks, storage: StorageService) -> None:
         """Start participating in the cluster. Returns when the other servers can connect to this one."""

@@ -5,7 +5,9 @@
     an outdated copy    replaces it (`old_copy.py`)
     damaged             replaces it if the other servers can do without it (`metadata_replacement.py`)
 
-Invariant: a seed keeps announcing itself until its journal exists, so that other seeds wait for it.
+Invariants:
+- A seed keeps announcing itself until its journal exists, so that other seeds wait for it.
+- No journal is created, replaced or opened before the check for old servers (`minimum_level.py`).
 
 Tests: tests/virtual/test_virtual_joining.py, tests/virtual/test_virtual_lost_data.py.
 """
@@ -22,7 +24,9 @@ from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, ServerDiscov
 from liftbridge.broker.cluster.known_servers import ServerAddressBook
 from liftbridge.broker.cluster.members.rejoining import RejoinState
 from liftbridge.broker.cluster.safeguards.former_members import FormerMemberGuard
+from liftbridge.broker.cluster.safeguards.level_survey import LevelSurvey
 from liftbridge.broker.cluster.safeguards.metadata_replacement import replace_metadata
+from liftbridge.broker.cluster.safeguards.minimum_level import MinimumLevelGuard
 from liftbridge.broker.cluster.safeguards.old_copy import replace_old_copy
 from liftbridge.broker.cluster.seeding import SeedElectionRunner
 from liftbridge.broker.config.partition_settings import stored_defaults
@@ -31,6 +35,7 @@ from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.initial_journal import (
     BootstrapError,
+    JoinClusterDecision,
     create_initial_journal,
     finish_replacement,
 )
@@ -50,6 +55,7 @@ class ClusterStartup:
 
     Attributes:
         search: what the server is waiting for.
+        minimum_level: keeps this server out of a cluster whose feature level is too low.
         seeding: the election among the seeds, while this server takes part in it.
         is_new_member: whether this server has created or joined its cluster during this start.
         discovery_started_at: when the first discovery request was sent.
@@ -63,6 +69,7 @@ class ClusterStartup:
         address_book: ServerAddressBook,
         former_members: FormerMemberGuard,
         rejoining: RejoinState,
+        survey: LevelSurvey,
         timeouts: FailureDetectionTimeouts,
     ) -> None:
         self._config = services.config
@@ -76,6 +83,9 @@ class ClusterStartup:
         self._rejoining = rejoining
         self._timeouts = timeouts
         self.search = ClusterSearchStatus()
+        self.minimum_level = MinimumLevelGuard(
+            self._data, discovery, address_book, survey, self.search, timeouts.session
+        )
         self.seeding: SeedElectionRunner | None = None
         self.is_new_member = False
         self.discovery_started_at = 0.0
@@ -102,9 +112,10 @@ class ClusterStartup:
             return await self._start_controller()
 
     async def _start_as_member(self) -> None:
+        await self._start_discovery()
+        await self.minimum_level.check_own_cluster()
         if await trio.to_thread.run_sync(self._rejoining.begin_anew):
             self._revisions.begin_anew()
-        await self._start_discovery()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._former_members.wait_dismissal)
             await replace_old_copy(self._data, self._revisions, self._discovery, self._identify, self.search)
@@ -156,6 +167,9 @@ class ClusterStartup:
             seeding=self.seeding,
             peers=self._config.clustering.raft_bootstrap_peers,
         )
+        if isinstance(decision, JoinClusterDecision):
+            await self.minimum_level.check_cluster(decision.cluster_id, decision.servers)
+        await trio.to_thread.run_sync(self._data.store_identity)
         await trio.to_thread.run_sync(create_initial_journal, self._data, decision)
         self._revisions.begin_anew()
         self.is_new_member = True

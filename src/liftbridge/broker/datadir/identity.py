@@ -87,12 +87,20 @@ class DataDirectory:
         self._hook = hook
 
     @classmethod
-    def open(cls, path: Path, configured_id: str | None = None, *, hook: StepHook = no_hook) -> DataDirectory:
+    def open(
+        cls,
+        path: Path,
+        configured_id: str | None = None,
+        *,
+        stores_new_id: bool = True,
+        hook: StepHook = no_hook,
+    ) -> DataDirectory:
         """Lock the directory, and read or choose the identity of the server. A missing directory is created.
 
         Arguments:
             configured_id: the configured server id. A stored id takes precedence; without either, the id is
                 random.
+            stores_new_id: whether an empty directory gets its identity at once, or only by `store_identity`.
 
         Raises DataDirectoryError.
         """
@@ -109,13 +117,21 @@ class DataDirectory:
                 f"data directory {path} cannot be used: {error}; give this server another one with --data-dir"
             ) from error
         try:
-            server_id, cluster_id = _establish(path, configured_id, hook)
+            if stores_new_id or (path / STATE_FILE).exists() or (path / METADATA_DIRECTORY).exists():
+                server_id, cluster_id = _establish(path, configured_id, hook)
+            else:
+                server_id, cluster_id = configured_id or _random_id(), None
         except BaseException:
             os.close(lock)
             raise
         with suppress(OSError):  # the replay reports a file that cannot be read
             notice_lost_page_cache(path)
         return cls(path, lock, server_id, cluster_id, format_version, hook)
+
+    def store_identity(self) -> None:
+        """Store the id of this server durably, unless `open` has. Raises DataDirectoryError."""
+        if not (self.path / STATE_FILE).exists():
+            _store(self.path, self.server_id, self.cluster_id, self._hook)
 
     def join_cluster(self, cluster_id: uuid.UUID) -> None:
         """Store the cluster of this server durably, unless it has one.
@@ -225,7 +241,7 @@ def _establish_anew(
     if known is None and configured_id is None and damage is not None:
         raise damage
     recovered_id, cluster_id = known or ("", None)
-    server_id = recovered_id or configured_id or "".join(secrets.choice(_ID_ALPHABET) for _ in range(22))
+    server_id = recovered_id or configured_id or _random_id()
     _store(path, server_id, cluster_id, hook)
     if damage is not None or known is not None:
         logger.warning(
@@ -236,6 +252,10 @@ def _establish_anew(
             ", according to other files in the directory" if recovered_id else "",
         )
     return server_id, cluster_id
+
+
+def _random_id() -> str:
+    return "".join(secrets.choice(_ID_ALPHABET) for _ in range(22))
 
 
 def _store(path: Path, server_id: str, cluster_id: uuid.UUID | None, hook: StepHook) -> None:

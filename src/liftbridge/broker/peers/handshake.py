@@ -290,6 +290,7 @@ def _encode_identity(own: ServerIdentity) -> internal_pb2.PeerIdentity:
         cluster_id=own.cluster_id.bytes,
         incarnation=own.incarnation.bytes,
         led=own.led,
+        feature_level=own.feature_level,
     )
 
 
@@ -306,6 +307,7 @@ def _identity(read: internal_pb2.PeerIdentity) -> ServerIdentity:
         uuid.UUID(bytes=read.cluster_id),
         uuid.UUID(bytes=read.incarnation),
         read.led,
+        read.feature_level if read.HasField("feature_level") else None,
     )
 
 

@@ -17,6 +17,7 @@ class ServerIdentity:
         node_id: its Raft node.
         incarnation: identifies the process.
         led: whether the server currently knows a controller.
+        feature_level: the level in effect according to its metadata. None for a release before 0.9.0.
     """
 
     server_id: str
@@ -24,6 +25,7 @@ class ServerIdentity:
     cluster_id: uuid.UUID
     incarnation: uuid.UUID
     led: bool = field(default=False, compare=False)
+    feature_level: int | None = field(default=None, compare=False)
 
 
 class AddressBook(Protocol):

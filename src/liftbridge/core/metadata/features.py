@@ -16,15 +16,18 @@ Invariants:
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterable
 
 from liftbridge.core.metadata.broker_operations import (
     BrokerMaintenanceFlag,
     RegisterBrokerOperation,
     SetMaintenanceFlagOperation,
+    ShutdownKind,
 )
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.operations import (
+    FinishUpgradeOperation,
     Operation,
 )
 from liftbridge.protocol.feature_levels import FeatureLevel
@@ -129,6 +132,31 @@ def check_usable(level: int, usable: int, brokers: Iterable[RegisteredBroker], f
             f"the upgrade of the cluster has to be finished for {feature}; "
             "`liftbridge cluster upgrade finish` does that, and rules out a rollback"
         )
+
+
+def step_to_minimum(brokers: Iterable[RegisteredBroker], incarnation: uuid.UUID) -> Operation:
+    """Return the next operation that raises a stopped cluster to `FeatureLevel.MINIMUM`.
+
+    A broker that is registered with a lower level would block that, and may be gone for good. It is therefore
+    registered again on its behalf, as a process `incarnation` that supports just the minimum level. That is
+    true of any process that can still register, and releases 0.7.0 and 0.8.0 apply it in the same way.
+
+    The registration claims no loss, so the broker's replicas stay eligible as if it had been fenced. A broker
+    that does return reports its losses in its own registration, before it can lead.
+    """
+    for broker in brokers:
+        if broker.feature_level < FeatureLevel.MINIMUM and broker.state is not BrokerState.REMOVED:
+            return RegisterBrokerOperation(
+                broker.id,
+                incarnation,
+                addresses=broker.addresses,
+                zone=broker.zone,
+                feature_level=int(FeatureLevel.MINIMUM),
+                ended=ShutdownKind.CLEAN,
+                node_id=broker.node_id,
+                machine=broker.machine,
+            )
+    return FinishUpgradeOperation(FeatureLevel.MINIMUM)
 
 
 def disabled_features(in_effect: int, usable: int) -> list[str]:

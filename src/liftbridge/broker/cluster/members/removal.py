@@ -58,17 +58,25 @@ class RemovalWatcher:
         if controller is None or registration is None:
             return ""
         if self._revisions.newer:
-            return self._former_members.dismissal or (
-                f"another server knows a newer revision of {self._data.path}, so this directory is an "
-                "outdated copy. Restart this server, and it will copy the current data from the other "
-                "servers"
-            )
+            return self._outdated_reason()
         if _is_removed(controller):
             return (
                 "this server was removed from its cluster, and its replicas have moved; to use it again, "
                 "give clustering.rejoin a new value, or start the server with an empty data directory"
             )
         return registration.refusal_reason
+
+    def _outdated_reason(self) -> str:
+        return self._former_members.dismissal or (
+            f"another server knows a newer revision of {self._data.path}, so this directory is an outdated "
+            "copy. Restart this server, and it will copy the current data from the other servers"
+        )
+
+    async def refuse_when_outdated(self) -> None:
+        """Raise MembershipRefusedError once the data directory turns out to be outdated. Needs no `watch`."""
+        await _poll_until(lambda: bool(self._revisions.newer))
+        await self._former_members.remember_dismissal()
+        raise MembershipRefusedError(self._outdated_reason())
 
     async def wait(self) -> str:
         """Wait until this server no longer belongs to its cluster. Returns the reason."""

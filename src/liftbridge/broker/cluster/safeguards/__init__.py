@@ -4,5 +4,7 @@
 - `former_members.py` stops the servers of a cluster that `liftbridge recover` has replaced.
 - `revision_exchange.py` lets the others recognize an outdated copy of the data directory, which `old_copy.py`
   then updates. `metadata_replacement.py` replaces damaged metadata.
+- `minimum_level.py` refuses to run beside releases that are too old, which `level_survey.py` finds, and
+  upgrades their cluster once it is stopped.
 - `lost_replicas.py` finds the replicas whose loss the registration has to report.
 """
