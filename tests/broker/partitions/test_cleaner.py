@@ -375,7 +375,7 @@ async def test_run_without_removals_notifies_nobody(clock, cleaner, open_log):
     partition = Cleaned(open_log(compact=True))
     cleaner.add(partition)
     clock.jump(INTERVAL)
-    await spin_until(lambda: partition.changes)
+    await spin_until(lambda: partition.changes and cleaner._heap)
     for turn in (2, 3):
         clock.jump(INTERVAL)
         await spin_until(lambda turn=turn: partition.turns == turn and cleaner._heap)
