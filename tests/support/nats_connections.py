@@ -111,10 +111,10 @@ async def check_works(connection, subject="works"):
     """A message comes back."""
     inbox = Inbox()
     with trio.fail_after(SECONDS):
-        sid = await connection.subscribe(subject, inbox.sink)
+        sid = await connection.subscriptions.subscribe(subject, inbox.sink)
         await connection.send(publish(subject, b"v" * 1000000))
         assert await inbox.wait(1) == [b"v" * 1000000]
-    connection.unsubscribe(sid)
+    connection.subscriptions.unsubscribe(sid)
 
 
 def start(tmp_path, config="", name="nats", port=-1):
@@ -161,11 +161,11 @@ async def wait_routed(receiver, servers):
     """Wait until these servers know the subscriptions of a connection. They learn them in order."""
     for server in servers:
         subject, inbox = f"routed.{uuid.uuid4().hex}", Inbox()
-        sid = await receiver.subscribe(subject, inbox.sink)
+        sid = await receiver.subscriptions.subscribe(subject, inbox.sink)
         async with connected(server.url) as sender:
             with trio.fail_after(SECONDS):
                 while not inbox.values:
                     await sender.send(publish(subject, b"x"))
                     await sender.flush()
                     await trio.sleep(0.01)
-        receiver.unsubscribe(sid)
+        receiver.subscriptions.unsubscribe(sid)

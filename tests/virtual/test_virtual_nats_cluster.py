@@ -109,7 +109,7 @@ async def restart_in_turn(cluster, names):
 async def test_readonly_keeps_what_the_leader_holds_during_a_move(cluster):
     def is_migrating():
         with cluster.inside(LEADER) as services:
-            return services[ConnectionService].streams.is_migrating
+            return services[ConnectionService].streams.links.is_migrating
 
     plain = await flowing(cluster)
     cluster.nats_cluster.kill(own := cluster.nats_of(LEADER))

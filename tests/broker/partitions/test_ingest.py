@@ -36,7 +36,7 @@ async def test_paused_connection_reads_nothing_until_every_partition_resumes(tmp
         one, two, other = Partition(ingest, b"last"), Partition(ingest, b"last"), Inbox()
         async with connected(connection=ingest.connection) as connection, connected(nats.url) as publisher:
             for subject, inbox in (("one", one), ("two", two), ("other", other)):
-                await connection.subscribe(subject, inbox.sink)
+                await connection.subscriptions.subscribe(subject, inbox.sink)
             # A flood without acks: the connection delays its next read, and goes on by itself.
             await publisher.send(publish("one", b"flood") * FLOOD_MESSAGES * 4)
             await one.wait(FLOOD_MESSAGES * 4)
@@ -88,7 +88,7 @@ async def test_outage_lasts_until_nats_has_the_subscriptions_again(tmp_path, nur
         connection = NatsConnection([url], name="test", purpose="streams", credentials=NatsCredentials())
         ingest, inbox = IngestConnection(connection, connection_to(nats, "acks")), Inbox()
         async with connected(connection=connection), connected(nats.url) as publisher:
-            await connection.subscribe("a", inbox.sink)
+            await connection.subscriptions.subscribe("a", inbox.sink)
             caplog.clear()
             sessions[0].cancel()
             await until_async(lambda: connection.reconnects and connection.connected)

@@ -57,7 +57,7 @@ class Broker:
             check_offsets=False,
         )
         sink.holding = True
-        return sink, await self.connection.subscribe(subject, sink, group)
+        return sink, await self.connection.subscriptions.subscribe(subject, sink, group)
 
     def on_messages(self):
         raise AssertionError("everything is held")

@@ -36,7 +36,7 @@ async def test_no_message_is_dropped_when_other_queue_groups_end(tmp_path, caplo
         start(tmp_path, f'leafnodes {{remotes: [{{url: "nats://{links}"}}]}}', "leaf") as leaf,
     ):
         async with connected(near.url) as own, connected(hub.url) as other, connected(leaf.url) as sender:
-            await own.subscribe("a", (inbox := Inbox()).sink, "own")
+            await own.subscriptions.subscribe("a", (inbox := Inbox()).sink, "own")
             await wait_routed(own, [leaf])
             async with anchored(own, caplog):
                 await wait_routed(own, [leaf])
@@ -64,7 +64,7 @@ async def test_subjects_are_anchored_if_nats_cannot_be_asked(tmp_path, caplog, r
             for _ in range(2):
                 await connection.send(publish("a", b""))
                 await connection.flush()
-                assert connection.messages == 1
+                assert connection.links.messages == 1
                 anchors.set_subjects(set())
     assert leaves.value in caplog.text
 
@@ -72,8 +72,11 @@ async def test_subjects_are_anchored_if_nats_cannot_be_asked(tmp_path, caplog, r
 async def test_refused_anchor_is_logged_once_and_is_no_missing_subject(tmp_path, caplog):
     with start(tmp_path, "max_subscriptions: 1") as nats:
         async with connected(nats.url) as connection:
-            await connection.subscribe("a", Inbox().sink, "own")
+            await connection.subscriptions.subscribe("a", Inbox().sink, "own")
             async with anchored(connection, caplog, ">") as anchors:
                 anchors.set_subjects({"a"})
                 await connection.flush()
-                assert (caplog.text.count("raise max_subscriptions"), connection.missing) == (1, {})
+                assert (caplog.text.count("raise max_subscriptions"), connection.subscriptions.missing) == (
+                    1,
+                    {},
+                )

@@ -34,14 +34,10 @@ from waiting import spin_until
 
 from liftbridge.broker.config import NatsConfig
 from liftbridge.broker.config.tls import nats_ssl_context
-from liftbridge.net.nats import asyncio_bridge, link, outage, transport
+from liftbridge.net.nats import asyncio_bridge, dialer, link, outage, transport
 from liftbridge.net.nats import connection as module
-from liftbridge.net.nats.connection import (
-    MAX_PENDING,
-    NatsConnection,
-    NatsPermissionError,
-    NatsUnavailableError,
-)
+from liftbridge.net.nats.connection import MAX_PENDING, NatsConnection, NatsUnavailableError
+from liftbridge.net.nats.subscriber import NatsPermissionError
 from liftbridge.net.nats.transport import NatsCredentials, without_secrets
 
 # Only the handshake goes through the bridge to asyncio.
@@ -194,7 +190,7 @@ async def test_connection_over_tls_needs_only_a_ca(tmp_path, authority):
 async def test_optional_tls_is_used(tmp_path, authority):
     with start(tmp_path, authority.config() + "\nallow_non_tls: true") as nats:
         async with connected(nats.url, credentials=authority.credentials()) as connection:
-            assert connection._link.opened.stream.session is not None
+            assert connection.links.current.opened.stream.session is not None
             await check_works(connection)
 
 
@@ -256,7 +252,7 @@ async def test_plaintext_before_tls_is_rejected(log, authority, nursery):
     credentials = NatsCredentials(user="lift", password=SECRET, tls=authority.credentials().tls)
     connection = NatsConnection([peer.url], name="n", purpose="p", credentials=credentials)
     inbox = Inbox()
-    await connection.subscribe("a", inbox.sink)
+    await connection.subscriptions.subscribe("a", inbox.sink)
     async with running(connection=connection):
         await log.wait(rf"{peer.url}: the server sent more than its greeting before TLS began: .*injected", 2)
         assert not connection.connected
@@ -284,9 +280,9 @@ async def test_subscriptions_are_restored_after_a_restart(tmp_path, log):
     with start(tmp_path) as nats:
         async with connected(nats.url) as connection:
             inbox, grouped = Inbox(), Inbox()
-            await connection.subscribe("a.*", inbox.sink)
-            ended = await connection.subscribe("a.*", Inbox().sink)
-            await connection.subscribe("a.b", grouped.sink, queue="g")
+            await connection.subscriptions.subscribe("a.*", inbox.sink)
+            ended = await connection.subscriptions.subscribe("a.*", Inbox().sink)
+            await connection.subscriptions.subscribe("a.b", grouped.sink, queue="g")
             nats.stop()
             await log.wait("lost the connection to NATS")
             assert not connection.connected
@@ -297,9 +293,9 @@ async def test_subscriptions_are_restored_after_a_restart(tmp_path, log):
             with pytest.raises(NatsUnavailableError):
                 await connection.flush()
             await connection.drain()
-            connection.unsubscribe(ended)
+            connection.subscriptions.unsubscribe(ended)
             late = Inbox()
-            await connection.subscribe("late", late.sink)
+            await connection.subscriptions.subscribe("late", late.sink)
             await log.wait("trying again in 0.10 s")
             await trio.to_thread.run_sync(nats.start)
             with trio.fail_after(SECONDS):
@@ -309,7 +305,7 @@ async def test_subscriptions_are_restored_after_a_restart(tmp_path, log):
             assert await inbox.wait(1) == [b"kept"]
             assert await grouped.wait(1) == [b"kept"]
             assert connection.reconnects == 1
-            assert connection._parser.unknown_subscription == 0
+            assert connection.links.parser.unknown_subscription == 0
 
 
 async def test_lost_connection_ends_waits(tmp_path, mock_clock):
@@ -364,7 +360,7 @@ async def test_cause_of_a_missing_connection_is_logged(log, host, cause):
 
 @each_bridge
 async def test_silent_and_full_servers_are_reported(tmp_path, log, nursery, monkeypatch):
-    monkeypatch.setattr(module, "CONNECT_TIMEOUT", 0.1)
+    monkeypatch.setattr(dialer, "CONNECT_TIMEOUT", 0.1)
     peer = Peer(close=False)
     await nursery.start(peer.run)
     async with running(peer.url):
@@ -377,7 +373,7 @@ async def test_silent_and_full_servers_are_reported(tmp_path, log, nursery, monk
 
 @each_bridge
 async def test_silent_server_does_not_delay_the_next_one(tmp_path, nursery, monkeypatch):
-    monkeypatch.setattr(module, "CONNECT_TIMEOUT", 1000)
+    monkeypatch.setattr(dialer, "CONNECT_TIMEOUT", 1000)
     peer = Peer(close=False)
     await nursery.start(peer.run)
     with start(tmp_path) as nats:
@@ -421,10 +417,10 @@ async def test_servers_of_the_cluster_are_discovered(tmp_path, log):
         (ports,) = (tmp_path / "a" / "ports").iterdir()
         (route,) = json.loads(ports.read_text())["cluster"]
         async with connected(first.url.replace("//", "//u:s3cr3t@")) as connection:
-            assert len(connection.servers) == 1
+            assert len(connection.dialer.servers) == 1
             with start(tmp_path, cluster % f"routes: [{route}]", "b") as second:
                 with trio.fail_after(SECONDS):
-                    while second.url not in map(str, connection.servers):
+                    while second.url not in map(str, connection.dialer.servers):
                         await trio.sleep(0.01)
                 first.stop()
                 await log.wait(f"connected to NATS .* at {second.url}$")
@@ -440,11 +436,11 @@ async def test_known_servers_are_discovered_over_tls(tmp_path, authority):
         with start(tmp_path, cluster % f"routes: [{route}]", "b") as second:
             async with connected(first.url, credentials=authority.credentials()) as connection:
                 with trio.fail_after(SECONDS):
-                    while second.url not in map(str, connection.servers):
+                    while second.url not in map(str, connection.dialer.servers):
                         await trio.sleep(0.01)
             async with connected(first.url, credentials=authority.credentials()) as connection:
                 with trio.fail_after(SECONDS):
-                    while second.url not in map(str, connection.servers):
+                    while second.url not in map(str, connection.dialer.servers):
                         await trio.sleep(0.01)
 
 
@@ -458,7 +454,9 @@ async def test_denied_subjects_raise_permission_errors(tmp_path, log):
 
             async def subscribe(subject, queue):
                 try:
-                    outcomes[subject, queue] = await connection.subscribe(subject, Inbox().sink, queue)
+                    outcomes[subject, queue] = await connection.subscriptions.subscribe(
+                        subject, Inbox().sink, queue
+                    )
                 except NatsPermissionError as error:
                     outcomes[subject, queue] = str(error)
 
@@ -471,12 +469,12 @@ async def test_denied_subjects_raise_permission_errors(tmp_path, log):
                     assert isinstance(outcome, int)
                 else:
                     assert f"refuses the subscription to '{subject}'" in outcome
-            assert connection.refusals == 4
+            assert connection.subscriptions.refusals == 4
             # A publish is not answered: it is told in the log, and not a thousand times.
             lines = len(log.lines)
             await connection.send(publish("secret.a", b"1") * 1000)
             await connection.flush()
-            assert connection.refused_publishes == 1000
+            assert connection.refused_publishes.count == 1000
             await log.wait("NATS says: Permissions Violation for Publish to")
             assert len(log.lines) - lines < 20
             await check_works(connection)
@@ -488,9 +486,9 @@ async def test_queue_group_members_share_messages(tmp_path):
         async with connected(nats.url) as one, connected(nats.url) as other:
             shares = [Inbox(), Inbox()]
             everything = Inbox()
-            await one.subscribe("work", shares[0].sink, queue="workers")
-            await other.subscribe("work", shares[1].sink, queue="workers")
-            await other.subscribe("work", everything.sink)
+            await one.subscriptions.subscribe("work", shares[0].sink, queue="workers")
+            await other.subscriptions.subscribe("work", shares[1].sink, queue="workers")
+            await other.subscriptions.subscribe("work", everything.sink)
             await one.send(b"".join(publish("work", b"%d" % number) for number in range(200)))
             assert await everything.wait(200) == [b"%d" % number for number in range(200)]
             # The group's messages were sent in front of these answers.
@@ -575,7 +573,7 @@ async def test_invalid_later_info_is_ignored(tmp_path, nursery, info):
     await nursery.start(peer.run)
     inbox = Inbox()
     connection = NatsConnection([peer.url], name="n", purpose="p", credentials=NatsCredentials())
-    await connection.subscribe("works", inbox.sink)
+    await connection.subscriptions.subscribe("works", inbox.sink)
     async with asyncio_bridge.BRIDGE.opened(), trio.open_nursery() as tasks:
         tasks.start_soon(connection.run)
         assert await inbox.wait(1) == [b"ok"]
@@ -628,11 +626,11 @@ async def test_flush_waits_for_unread_messages(tmp_path, mock_clock):
 
         inbox = Inbox()
         async with connected(nats.url, pace=pace) as connection:
-            sid = await connection.subscribe("a", inbox.sink)
+            sid = await connection.subscriptions.subscribe("a", inbox.sink)
             await connection.send(publish("a", b"1"))
             await held.wait()
             await connection.send(publish("a", b"2"))
-            await connection.finish([sid])
+            await connection.subscriptions.finish([sid])
             assert inbox.values == [b"1", b"2"]
 
 
@@ -641,7 +639,7 @@ async def test_slow_server_delays_senders(tmp_path):
     with start(tmp_path) as nats:
         async with connected(nats.url) as receiver, connected(nats.url) as connection:
             inbox = Inbox()
-            await receiver.subscribe("slow", inbox.sink)
+            await receiver.subscriptions.subscribe("slow", inbox.sink)
             freeze(nats.process.pid)
             sent = 0
 
@@ -753,7 +751,7 @@ async def test_cancellation_at_any_moment_leaves_no_connection(tmp_path, monkeyp
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(connection.run)
                         await connection.wait_connected()
-                        await connection.subscribe("s", inbox.sink)
+                        await connection.subscriptions.subscribe("s", inbox.sink)
                         await connection.send(publish("s", b"v"))
                         await inbox.wait(1)
                         nursery.cancel_scope.cancel()

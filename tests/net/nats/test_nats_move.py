@@ -69,7 +69,7 @@ async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, m
         async with paced(mock_clock, servers), connected(*(server.url for server in servers)) as connection:
             connection.on_interrupted = lambda *gap: gaps.append(gap)
             inbox = Inbox()
-            await connection.subscribe("numbers", inbox.sink, "group")
+            await connection.subscriptions.subscribe("numbers", inbox.sink, "group")
             await wait_routed(connection, servers[1:])
             moved = trio.Event()
             sent = {}
@@ -84,15 +84,15 @@ async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, m
                 await inbox.wait(MESSAGES // 10)
                 servers[0].process.send_signal(signal.SIGUSR2)
                 # The log would not do: the publisher at that server moves too.
-                await until_async(lambda: connection.moves)
+                await until_async(lambda: connection.migrator.moves)
                 moved.set()
             expected = {b"%s %d" % (name, n) for name, total in sent.items() for n in range(total)}
             values = await inbox.wait(len(expected))
             await connection.flush()
             assert set(values) == expected
             assert len(values) == len(expected)
-            assert (connection.moves, connection.reconnects, gaps) == (1, 0, [])
-            assert connection.messages >= len(expected)
+            assert (connection.migrator.moves, connection.reconnects, gaps) == (1, 0, [])
+            assert connection.links.messages >= len(expected)
 
 
 @pytest.mark.parametrize("first_probe_lost", [False, True])
@@ -110,10 +110,10 @@ async def test_writes_keep_their_order_during_a_move(
             connected(servers[1].url) as receiver,
         ):
             inbox = Inbox()
-            await receiver.subscribe("ordered", inbox.sink)
+            await receiver.subscriptions.subscribe("ordered", inbox.sink)
             await wait_routed(receiver, servers[:1])
             number = 0
-            while not connection.moves:
+            while not connection.migrator.moves:
                 await connection.send(publish("ordered", b"%d" % number))
                 number += 1
                 if number == 100:
@@ -137,7 +137,7 @@ async def test_move_survives_the_end_of_either_server(tmp_path, mock_clock, vict
             async with connected(*urls) as connection:
                 mock_clock.rate = 1
                 inbox = Inbox()
-                await connection.subscribe("numbers", inbox.sink, "group")
+                await connection.subscriptions.subscribe("numbers", inbox.sink, "group")
                 servers[0].process.send_signal(signal.SIGUSR2)
                 await trio.sleep(delay)
                 servers[victim].stop()
@@ -157,7 +157,7 @@ async def test_connection_stays_while_there_is_no_other_server(tmp_path, log):
             connection.on_interrupted = lambda *gap: gaps.append(gap)
             inbox = Inbox()
             began = time.time_ns()
-            await connection.subscribe("works", inbox.sink)
+            await connection.subscriptions.subscribe("works", inbox.sink)
             nats.process.send_signal(signal.SIGUSR2)
             await log.wait("is about to stop, and there is no other one yet: .*Connection refused")
             await connection.send(publish("works", b"still"))
@@ -170,7 +170,7 @@ async def test_connection_stays_while_there_is_no_other_server(tmp_path, log):
             ((covered_until, was_silent),) = gaps
             assert began < covered_until < connection.covered_until
             assert not was_silent
-            assert connection.moves == 0
+            assert connection.migrator.moves == 0
 
 
 async def test_silent_server_gets_no_share_of_later_messages(tmp_path, log, mock_clock):
@@ -183,11 +183,11 @@ async def test_silent_server_gets_no_share_of_later_messages(tmp_path, log, mock
 
             def leave_group(*gap):
                 gaps.append(gap)
-                connection.change_queue(sid, "another")
+                connection.subscriptions.change_queue(sid, "another")
 
             gaps, inbox = [], Inbox()
             connection.on_interrupted = leave_group
-            sid = await connection.subscribe("numbers", inbox.sink, "group")
+            sid = await connection.subscriptions.subscribe("numbers", inbox.sink, "group")
             await wait_routed(connection, servers[1:])
             await pacer.freeze(servers[0])
             frozen_at = time.time_ns()
@@ -217,14 +217,14 @@ async def test_connection_moves_to_its_first_choice_only_if_messages_get_there(
             connected(servers[0].url, (servers[1] if routes == "open" else alone).url) as connection,
         ):
             inbox = Inbox()
-            await connection.subscribe("numbers", inbox.sink, "group")
-            assert not await connection.can_move_to_first()
-            connection.try_first(1)
-            assert await connection.can_move_to_first()
-            connection.move_to_first()
+            await connection.subscriptions.subscribe("numbers", inbox.sink, "group")
+            assert not await connection.migrator.can_move_to_first()
+            connection.dialer.try_first(1)
+            assert await connection.migrator.can_move_to_first()
+            connection.migrator.move_to_first()
             await log.wait("switched to NATS" if routes == "open" else "not switching .* check its routes")
-            await until_async(lambda: not connection.is_migrating)
-            assert connection.has_migrated_within(3600) == (routes == "open")
+            await until_async(lambda: not connection.links.is_migrating)
+            assert connection.links.has_migrated_within(3600) == (routes == "open")
             assert connection.server_name == ("n1" if routes == "open" else "n0")
             await connection.send(publish("numbers", b"1"))
             assert (await inbox.wait(1), connection.interruptions) == ([b"1"], 0)
@@ -237,8 +237,8 @@ async def test_optional_subscriptions_give_way_at_the_limit(tmp_path):
 
             async def subscribe(subject, *, is_optional):
                 note = partial(refusals.__setitem__, subject)
-                sid = connection.request(subject, inbox.sink, "", note, is_optional=is_optional)
-                await connection.wait_answers()
+                sid = connection.subscriptions.request(subject, inbox.sink, "", note, is_optional=is_optional)
+                await connection.subscriptions.wait_answers()
                 return sid
 
             for subject in "a", "b":
@@ -246,9 +246,9 @@ async def test_optional_subscriptions_give_way_at_the_limit(tmp_path):
             late = await subscribe("c", is_optional=True)
             await subscribe("d", is_optional=False)
             assert {subject for subject, text in refusals.items() if not text} == {"a", "d"}
-            connection.set_optional(late, is_optional=False)
-            await connection.wait_answers()
-            assert set(connection.missing) == {"a", "b"}
+            connection.subscriptions.set_optional(late, is_optional=False)
+            await connection.subscriptions.wait_answers()
+            assert set(connection.subscriptions.missing) == {"a", "b"}
             await connection.send(b"".join(publish(subject, subject.encode()) for subject in "abcd"))
             assert await inbox.wait(2) == [b"c", b"d"]
 
@@ -258,7 +258,7 @@ async def test_only_server_may_be_silent_for_a_while(tmp_path, log, mock_clock):
     with start(tmp_path) as nats:
         async with connected(nats.url, ping_interval=ping_interval) as connection:
             inbox = Inbox()
-            await connection.subscribe("numbers", inbox.sink)
+            await connection.subscriptions.subscribe("numbers", inbox.sink)
             freeze(nats.process.pid)
             await connection.send(publish("numbers", b"kept"))
             await advance_until(mock_clock, lambda: connection.silent, ping_interval)

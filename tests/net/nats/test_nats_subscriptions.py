@@ -4,7 +4,8 @@ import pytest
 import trio
 from nats_connections import SECONDS, Inbox, Peer, connected, publish, reload, start
 
-from liftbridge.net.nats.connection import NatsConnection, NatsPermissionError
+from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.subscriber import NatsPermissionError
 from liftbridge.net.nats.transport import NatsCredentials
 
 LOGIN = NatsCredentials(user="u", password="p")
@@ -55,19 +56,19 @@ async def test_subscription_revoked_by_a_reload_is_restored(tmp_path, log):
         async with connected(nats.url, credentials=LOGIN) as connection:
             plain, grouped, other = Inbox(), Inbox(), Inbox()
             changes, of_group = Changes(), Changes()
-            await connection.subscribe("a", plain.sink, on_change=changes)
-            await connection.subscribe("a", grouped.sink, "group", on_change=of_group)
-            await connection.subscribe("b", other.sink)
+            await connection.subscriptions.subscribe("a", plain.sink, on_change=changes)
+            await connection.subscriptions.subscribe("a", grouped.sink, "group", on_change=of_group)
+            await connection.subscriptions.subscribe("b", other.sink)
             await changes.wait("")
-            assert connection.missing == {}
-            assert connection.refusals == 0
+            assert connection.subscriptions.missing == {}
+            assert connection.subscriptions.refusals == 0
 
             reload(nats, allowed_but("a"))
             await changes.wait("", reason("a"))
             in_group = f'Permissions Violation for Subscription to "a" using queue "group"; {ADVICE}'
             await of_group.wait("", in_group)
-            assert connection.missing.keys() == {"a"}
-            assert connection.refusals == 2
+            assert connection.subscriptions.missing.keys() == {"a"}
+            assert connection.subscriptions.refusals == 2
             await log.wait("NATS does not deliver 'a': Permissions .*; asking again until it does$")
             await check_delivered_once(connection, "b", other)
 
@@ -75,10 +76,10 @@ async def test_subscription_revoked_by_a_reload_is_restored(tmp_path, log):
             await changes.wait("", reason("a"), "")
             await of_group.wait("", in_group, "")
             await log.wait("NATS delivers again: 'a'")
-            assert connection.missing == {}
+            assert connection.subscriptions.missing == {}
             await check_delivered_once(connection, "a", plain, grouped)
             await check_delivered_once(connection, "b", other)
-            assert connection.refusals == 2
+            assert connection.subscriptions.refusals == 2
             assert connection.reconnects == 0
 
 
@@ -86,14 +87,14 @@ async def test_refused_subscription_is_retried(tmp_path):
     with start(tmp_path, allowed_but("a")) as nats:
         async with connected(nats.url, credentials=LOGIN) as connection:
             inbox, changes = Inbox(), Changes()
-            sid = await connection.subscribe("a", inbox.sink, on_change=changes)
+            sid = await connection.subscriptions.subscribe("a", inbox.sink, on_change=changes)
             assert changes.told == [reason("a")]
-            assert connection.missing == {"a": reason("a")}
+            assert connection.subscriptions.missing == {"a": reason("a")}
             reload(nats, allowed_but("x"))
             await changes.wait(reason("a"), "")
             await check_delivered_once(connection, "a", inbox)
-            connection.unsubscribe(sid)
-            assert connection.refusals == 1
+            connection.subscriptions.unsubscribe(sid)
+            assert connection.subscriptions.refusals == 1
 
 
 async def test_permission_changes_during_an_outage_apply(tmp_path):
@@ -101,19 +102,19 @@ async def test_permission_changes_during_an_outage_apply(tmp_path):
         async with connected(nats.url, credentials=LOGIN) as connection:
             first, second = Inbox(), Inbox()
             changes, others = Changes(), Changes()
-            await connection.subscribe("a", first.sink)
-            await connection.subscribe("a", first.sink, on_change=changes)
-            await connection.subscribe("b", second.sink, on_change=others)
+            await connection.subscriptions.subscribe("a", first.sink)
+            await connection.subscriptions.subscribe("a", first.sink, on_change=changes)
+            await connection.subscriptions.subscribe("b", second.sink, on_change=others)
             nats.stop()
             nats.config = allowed_but("a")
             await trio.to_thread.run_sync(nats.start)
             await changes.wait("", reason("a"))
             await others.wait(reason("b"), "")
-            assert connection.missing == {"a": reason("a")}
+            assert connection.subscriptions.missing == {"a": reason("a")}
             reload(nats, allowed_but("x"))
             await changes.wait("", reason("a"), "")
             with trio.fail_after(SECONDS):
-                while connection.missing:
+                while connection.subscriptions.missing:
                     await trio.sleep(0.01)
             await connection.send(publish("a", b"v"))
             await connection.flush()
@@ -129,7 +130,7 @@ async def test_subscription_limit_is_reported(tmp_path):
             sids = [0] * 4
 
             async def subscribe(number):
-                sids[number] = await connection.subscribe(
+                sids[number] = await connection.subscriptions.subscribe(
                     f"s{number}", inboxes[number].sink, on_change=changes[number]
                 )
 
@@ -140,13 +141,13 @@ async def test_subscription_limit_is_reported(tmp_path):
             taken = [number for number in range(4) if changes[number].told == [""]]
             refused = [number for number in range(4) if changes[number].told == [exceeded]]
             assert (len(taken), len(refused)) == (2, 2)
-            assert connection.missing == {f"s{number}": exceeded for number in refused}
+            assert connection.subscriptions.missing == {f"s{number}": exceeded for number in refused}
             with pytest.raises(NatsPermissionError, match="maximum subscriptions exceeded"):
-                await connection.subscribe("one.more", Inbox().sink)
+                await connection.subscriptions.subscribe("one.more", Inbox().sink)
 
-            connection.unsubscribe(sids[taken[0]])
+            connection.subscriptions.unsubscribe(sids[taken[0]])
             with trio.fail_after(SECONDS):
-                while len(connection.missing) == 2:
+                while len(connection.subscriptions.missing) == 2:
                     await trio.sleep(0.01)
             (now,) = [number for number in refused if changes[number].told == [exceeded, ""]]
             for number in (taken[1], now):
@@ -165,14 +166,14 @@ async def test_subscription_limit_is_reported(tmp_path):
 async def test_every_refused_subscription_is_detected(tmp_path, subject, config, words):
     with start(tmp_path, config) as nats:
         async with connected(nats.url, credentials=LOGIN) as connection:
-            await connection.subscribe("a", Inbox().sink)
+            await connection.subscriptions.subscribe("a", Inbox().sink)
             with pytest.raises(NatsPermissionError) as refused:
-                await connection.subscribe(subject, Inbox().sink)
+                await connection.subscriptions.subscribe(subject, Inbox().sink)
             assert f"NATS refuses the subscription to {subject!r}: " in str(refused.value)
             assert words in str(refused.value)
-            assert connection.missing == {}
-            await connection.subscribe(subject, Inbox().sink, on_change=Changes())
-            assert connection.missing.keys() == {subject}
+            assert connection.subscriptions.missing == {}
+            await connection.subscriptions.subscribe(subject, Inbox().sink, on_change=Changes())
+            assert connection.subscriptions.missing.keys() == {subject}
 
 
 async def test_many_refused_subscriptions_are_logged_in_one_line(tmp_path, log):
@@ -181,14 +182,14 @@ async def test_many_refused_subscriptions_are_logged_in_one_line(tmp_path, log):
             inbox = Inbox()
             async with trio.open_nursery() as together:
                 for number in range(1000):
-                    together.start_soon(connection.subscribe, f"a.{number}", inbox.sink)
+                    together.start_soon(connection.subscriptions.subscribe, f"a.{number}", inbox.sink)
             reload(nats, allowed_but("a.*"))
             with trio.fail_after(SECONDS):
-                while len(connection.missing) < 1000:
+                while len(connection.subscriptions.missing) < 1000:
                     await trio.sleep(0.01)
             reload(nats, allowed_but("x"))
             with trio.fail_after(SECONDS):
-                while connection.missing:
+                while connection.subscriptions.missing:
                     await trio.sleep(0.01)
             await log.wait("NATS delivers again")
             assert len([line for line in log.lines if "does not deliver" in line]) < 10
@@ -201,7 +202,7 @@ async def test_subscriptions_return_with_a_restored_user(tmp_path, log):
     with start(tmp_path, allowed_but("x")) as nats:
         async with connected(nats.url, credentials=LOGIN) as connection:
             inbox, changes = Inbox(), Changes()
-            await connection.subscribe("a", inbox.sink, on_change=changes)
+            await connection.subscriptions.subscribe("a", inbox.sink, on_change=changes)
             reload(nats, "authorization { users: [{ user: other, password: p }] }")
             await log.wait("no NATS yet.*Authorization Violation")
             reload(nats, allowed_but("x"))
@@ -227,7 +228,7 @@ async def test_late_pong_restores_no_refused_subscription(nursery):
         assert inbox.values == [b"v"]
         told(refusal)
 
-    await connection.subscribe("a", inbox.sink, on_change=on_change)
+    await connection.subscriptions.subscribe("a", inbox.sink, on_change=on_change)
     async with connected(peer.url, connection=connection):
         await told.wait(reason("a"))
-        assert connection.missing == {"a": reason("a")}
+        assert connection.subscriptions.missing == {"a": reason("a")}

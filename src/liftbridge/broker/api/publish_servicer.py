@@ -50,7 +50,7 @@ from liftbridge.native._wire import (
     PublisherCounter,
     PublishWaitReason,
 )
-from liftbridge.net.nats.connection import NatsPermissionError
+from liftbridge.net.nats.subscriber import NatsPermissionError
 from liftbridge.net.rpc import (
     CallContext,
     EncodedGrpcMessages,
@@ -385,10 +385,10 @@ class PublishServicer(api_grpc.APIServicer):
                 connection = self._publisher.connection
                 subscriber = _AckInboxSubscriber(self._publisher.router, call)
                 try:
-                    sid = await connection.subscribe(message.ackInbox, subscriber.sink)
+                    sid = await connection.subscriptions.subscribe(message.ackInbox, subscriber.sink)
                 except NatsPermissionError as error:
                     raise rpc_error(Reason.UNKNOWN, str(error)) from error
-                cleanup.callback(connection.unsubscribe, sid)
+                cleanup.callback(connection.subscriptions.unsubscribe, sid)
             call.inbox_checked = True
         elif call.wait_reason is PublishWaitReason.METADATA_UNCONFIRMED:
             return await self._wait_until_unblocked(call, request)

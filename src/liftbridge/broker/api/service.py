@@ -60,7 +60,7 @@ from liftbridge.broker.stream_info.metadata_responses import MetadataResponseBui
 from liftbridge.broker.stream_info.offsets import PartitionOffsetLookup
 from liftbridge.broker.subscriptions.group_losses import GroupLossCounter
 from liftbridge.broker.subscriptions.registry import SUBSCRIPTIONS, SubscriptionRegistry
-from liftbridge.net.nats.connection import NatsPermissionError
+from liftbridge.net.nats.subscriber import NatsPermissionError
 from liftbridge.net.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
 from liftbridge.proto import cluster_pb2
 from liftbridge.util.containment import retrying

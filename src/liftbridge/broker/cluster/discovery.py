@@ -216,13 +216,15 @@ class ServerDiscovery:
 
     async def start(self) -> None:
         """Subscribe to announcements. Raises NatsPermissionError."""
-        await self._connection.subscribe(self._subject, self._sink)
+        await self._connection.subscriptions.subscribe(self._subject, self._sink)
 
     async def listen(self) -> None:
         """Subscribe to discovery requests. They are queued until `run` responds to them."""
         if not self._listens:
             self._listens = True
-            await self._connection.subscribe(self._request_subject, self._requests, on_change=lambda _: None)
+            await self._connection.subscriptions.subscribe(
+                self._request_subject, self._requests, on_change=lambda _: None
+            )
 
     async def ask(self) -> None:
         """Announce this server and request the announcements of others, if connected. Does not wait."""

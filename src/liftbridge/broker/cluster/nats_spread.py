@@ -45,7 +45,7 @@ class NatsSpreader:
     def __init__(self, cluster: ClusterMember, connections: Sequence[NatsConnection]) -> None:
         self._cluster = cluster
         self._connections = connections
-        self._urls = [str(address) for address in connections[0].given_servers]
+        self._urls = [str(address) for address in connections[0].dialer.given_servers]
         self._others_first: dict[tuple[str, int], str] = {}  # by server id and broker epoch
         self._choice = 0
         cluster.requests.serve(FIRST_NATS_SERVER, self._answer)
@@ -92,11 +92,11 @@ class NatsSpreader:
         """Move the connections whose first choice responds again. Returns those for which that is new."""
         newly_responding = set()
         for connection in self._connections:
-            connection.try_first(self._choice)
+            connection.dialer.try_first(self._choice)
         for connection in self._connections:
-            if await connection.can_move_to_first():
+            if await connection.migrator.can_move_to_first():
                 if connection in responding:
-                    connection.move_to_first()
+                    connection.migrator.move_to_first()
                 else:
                     newly_responding.add(connection)
         return newly_responding

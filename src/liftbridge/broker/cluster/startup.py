@@ -46,8 +46,8 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
 from liftbridge.core.raft import RaftNodeOptions
-from liftbridge.net.nats.connection import NatsPermissionError
 from liftbridge.net.nats.presence import SubscriberPresenceProbe
+from liftbridge.net.nats.subscriber import NatsPermissionError
 
 
 class ClusterStartup:

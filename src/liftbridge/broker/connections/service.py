@@ -199,7 +199,7 @@ class ConnectionService(BaseServerService):
     def wait(self) -> str:
         for connection in self._to_nats:
             if not connection.connected:
-                servers = ", ".join(without_secrets(address.url) for address in connection.servers)
+                servers = ", ".join(without_secrets(address.url) for address in connection.dialer.servers)
                 return f"waiting for NATS at {servers}: {connection.last_error or 'connecting'}"
         return ""
 
@@ -220,7 +220,7 @@ class ConnectionService(BaseServerService):
     def problems(self) -> Iterable[ServerProblem]:
         # Refused subscriptions on the `streams` connection are reported by the affected partitions.
         for connection in (self.acks, self.publishes):
-            for subject, reason in connection.missing.items():
+            for subject, reason in connection.subscriptions.missing.items():
                 text = f"NATS refuses the subscription to {subject!r}: {reason}"
                 yield ServerProblem("nats_refused", text, "let the NATS user of this server subscribe there")
         gaps = self.gaps.shown
@@ -247,9 +247,9 @@ class ConnectionService(BaseServerService):
             reconnects.add(connection.reconnects, purpose=purpose)
             refused.add(connection.refused_sends, purpose=purpose)
             pending.add(connection.pending_bytes, purpose=purpose)
-            missing.add(len(connection.missing), purpose=purpose)
-            revoked.add(connection.refusals, purpose=purpose)
-            received.add(connection.messages, purpose=purpose)
+            missing.add(len(connection.subscriptions.missing), purpose=purpose)
+            revoked.add(connection.subscriptions.refusals, purpose=purpose)
+            received.add(connection.links.messages, purpose=purpose)
         text = "Periods in which messages published on NATS may have been lost."
         metrics.counter("nats_gaps_total", text, self.gaps.count)
         starts = metrics.gauge(

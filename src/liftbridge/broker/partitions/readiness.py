@@ -122,7 +122,7 @@ class LeaderReadinessWaiter:
         NATS permissions that were written for an earlier release do not include this subject. The refusal is
         only a warning, because reporting it as a partition problem would mark a working cluster as unhealthy.
         """
-        refused = self._ingest.missing
+        refused = self._ingest.subscriptions.missing
         own = self._controller.broker
         for stream in streams if refused else ():
             for subject in stream.zero_subjects if stream.partitions[0].leader == own else ():

@@ -234,7 +234,7 @@ class HeldMessageBuffer:
                 sids = [sid for held in partitions for sid in held.sids]
                 for held in partitions:
                     held.sids = ()
-                await self._ingest.finish(sids, overlap)
+                await self._ingest.subscriptions.finish(sids, overlap)
                 for held in partitions:
                     held.collect()
                     if refusals := held.leadership.sink.refusals():  # for the messages that did not fit
@@ -242,7 +242,7 @@ class HeldMessageBuffer:
 
     def _drop(self, held: _HeldPartitionMessages, cause: str) -> None:
         for sid in held.sids:
-            self._ingest.unsubscribe(sid)
+            self._ingest.subscriptions.unsubscribe(sid)
         held.collect()
         held.taken.set()
         if held.messages:
@@ -301,7 +301,7 @@ class HeldMessageBuffer:
                 interrupted=not self._ingest.is_intact or self._ingest.interruptions != held.interruptions,
                 unreported_gap=encode_gap(held.leadership.unreported),
                 next_offset=held.leadership.next_offset,
-                unordered=self._ingest.has_migrated_within(self.timeouts.transfer_start),
+                unordered=self._ingest.links.has_migrated_within(self.timeouts.transfer_start),
                 nats_cluster=self._ingest.cluster_name,
             )
             del self._held[key]

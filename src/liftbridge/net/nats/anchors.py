@@ -51,15 +51,15 @@ class SubjectAnchors:
         if self._leaves is not LeafNodes.ABSENT:
             for subject in sorted(subjects - self._sids.keys()):
                 answered = partial(self._drop_if_refused, subject)
-                self._sids[subject] = self._connection.request(
+                self._sids[subject] = self._connection.subscriptions.request(
                     subject, self._sink, "", answered, is_optional=True
                 )
         for subject in sorted(self._sids.keys() - subjects):
-            self._connection.unsubscribe(self._sids.pop(subject))
+            self._connection.subscriptions.unsubscribe(self._sids.pop(subject))
 
     def _drop_if_refused(self, subject: str, refusal: str) -> None:
         if refusal:  # retries would compete with those of listening followers for `max_subscriptions`
-            self._connection.unsubscribe(self._sids[subject])
+            self._connection.subscriptions.unsubscribe(self._sids[subject])
             text = "leaf nodes may drop a message on %r in a failover, as NATS refuses a subscription: %s"
             logger.warning(text, subject, refusal)
 

@@ -22,7 +22,7 @@ import re
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -32,23 +32,16 @@ from liftbridge.net.nats.transport import EstablishedConnection
 from liftbridge.net.sockets import SendBuffer
 from liftbridge.util.containment import report_failure
 
+if TYPE_CHECKING:
+    from liftbridge.net.nats.connection import NatsConnection
+
 FLUSH_TIMEOUT = 10.0  # seconds without any data from the NATS server
+FLUSH_TIMED_OUT = f"NATS has been silent for {FLUSH_TIMEOUT:.0f} s"
 # How many unanswered PINGs trigger a migration, and how many close the link.
 SILENT_PINGS = 2
 LOST_PINGS = 30
 # Any client can crash an older server that requires no login (GHSA-q59r-vq66-pxc2). See also pyproject.toml.
 MIN_VERSION = (2, 14, 3)
-
-
-class NatsLinkCallbacks(Protocol):
-    """The callbacks through which a link reports to its `NatsConnection`, which documents them."""
-
-    pace: Callable[[int], Awaitable[None] | None] | None
-
-    def on_info(self, link: NatsLink) -> None: ...
-    def on_error(self, link: NatsLink, text: str) -> None: ...
-    def on_silence_over(self, link: NatsLink) -> None: ...
-    def on_end(self, link: NatsLink) -> None: ...
 
 
 class NatsLink:
@@ -68,7 +61,7 @@ class NatsLink:
 
     def __init__(
         self,
-        owner: NatsLinkCallbacks,
+        owner: NatsConnection,
         opened: EstablishedConnection,
         parser: NatsParser,
         subscriptions: SubscriptionTable,
@@ -284,3 +277,50 @@ class NatsLink:
                     self.leaving.set()
             asked = trio.current_time()
             self.ping()
+
+
+class LinkSet:
+    """The links of one connection.
+
+    Attributes:
+        current: the link on which the connection writes, or None while it is disconnected.
+        all: `current` and, during a migration, the other link.
+        parser: belongs to `current`, or to the next link while disconnected.
+        migrated_at: when messages last arrived on two links.
+    """
+
+    def __init__(self) -> None:
+        self.current: NatsLink | None = None
+        self.all: list[NatsLink] = []
+        self.parser = NatsParser()
+        self.migrated_at = -math.inf
+        self._received = 0  # messages counted by the parsers of closed links
+
+    @property
+    def is_migrating(self) -> bool:
+        """Whether messages arrive on two links, and so in no order."""
+        return sum(not link.is_drained for link in self.all) > 1
+
+    def has_migrated_within(self, seconds: float) -> bool:
+        """Return whether the messages of the last `seconds` may have arrived out of order."""
+        return self.is_migrating or trio.current_time() < self.migrated_at + seconds
+
+    @property
+    def messages(self) -> int:
+        """The number of messages that all links have received, including closed ones."""
+        others = [link.parser.messages for link in self.all if link.parser is not self.parser]
+        return self._received + self.parser.messages + sum(others)
+
+    def make_current(self, link: NatsLink) -> None:
+        self.current = link
+        self.parser = link.parser
+
+    def remove(self, link: NatsLink) -> None:
+        """Forget a link that has closed."""
+        if self.is_migrating:
+            self.migrated_at = trio.current_time()
+        self.all.remove(link)
+        if link.parser is not self.parser:
+            self._received += link.parser.messages
+        if link is self.current:
+            self.current = None

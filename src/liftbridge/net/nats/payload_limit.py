@@ -10,13 +10,12 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
 
 import trio
 
-from liftbridge.net.nats.link import NatsLink
+from liftbridge.net.nats.dialer import NatsDialer
+from liftbridge.net.nats.link import LinkSet
 from liftbridge.net.nats.probes import read_max_payload
-from liftbridge.net.nats.transport import NatsCredentials
 from liftbridge.net.sockets import SendBuffer
 
 DEFAULT_MAX_PAYLOAD = 1 << 20  # the default of nats-server
@@ -27,25 +26,12 @@ MIN_REFRESH_INTERVAL = 1.0
 
 
 class PayloadLimit:
-    """The payload limit of one `NatsConnection`.
+    """The payload limit of one `NatsConnection`."""
 
-    Arguments:
-        current_link: returns the link of that connection, or None while it is disconnected.
-        name, credentials: those of the connection, for the handshakes.
-    """
-
-    def __init__(
-        self,
-        writer: SendBuffer,
-        current_link: Callable[[], NatsLink | None],
-        name: str,
-        credentials: NatsCredentials,
-        log: logging.Logger,
-    ) -> None:
+    def __init__(self, writer: SendBuffer, links: LinkSet, dialer: NatsDialer, log: logging.Logger) -> None:
         self._writer = writer
-        self._current_link = current_link
-        self._name = name
-        self._credentials = credentials
+        self._links = links
+        self._dialer = dialer
         self._log = log
         self._polled_at = -math.inf
         self._poll_requested = trio.Event()
@@ -77,11 +63,11 @@ class PayloadLimit:
             await self._polled.wait()
 
     async def _poll(self) -> None:
-        link = self._current_link()
+        link = self._links.current
         if link is None:
             return
-        limit = await read_max_payload(link.opened, self._name, self._credentials)
-        if limit is None or link is not self._current_link():
+        limit = await read_max_payload(link.opened, self._dialer.name, self._dialer.credentials)
+        if limit is None or link is not self._links.current:
             return
         before = self._writer.max_message
         self.set(limit)

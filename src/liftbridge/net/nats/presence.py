@@ -96,9 +96,9 @@ class SubscriberPresenceProbe:
         return bool(sink.take())
 
     async def _open(self) -> EstablishedConnection:
-        known = self._connection
+        dialer = self._connection.dialer
         opened = await open_connection(
-            known.servers, f"{known._name}.presence", known._credentials, PROBE_TIMEOUT, echo=False
+            dialer.servers, f"{dialer.name}.presence", dialer.credentials, PROBE_TIMEOUT, echo=False
         )
         self._opened = opened
         self._parser = NatsParser()

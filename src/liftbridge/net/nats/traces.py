@@ -111,7 +111,7 @@ class SubjectTracer:
 
     async def start(self) -> None:
         """Subscribe to the reports. Raises NatsPermissionError."""
-        await self._connection.subscribe(f"{self._prefix}.*", self._sink)
+        await self._connection.subscriptions.subscribe(f"{self._prefix}.*", self._sink)
 
     async def find_receivers(self, subjects: Collection[bytes]) -> Receivers:
         """Return who would get a message that is published after this call has begun."""

@@ -82,7 +82,7 @@ async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, moc
     async def wait_routed():
         for sender, receiver, monitor in ((one, two, everybody["s2"]), (two, one, everybody["s1"])):
             inbox = Inbox()
-            await receiver.subscribe(f"{monitor._inbox}.*", inbox.sink)
+            await receiver.subscriptions.subscribe(f"{monitor._inbox}.*", inbox.sink)
             message = publish(f"{monitor._inbox}.routed", b"")
             await spin_until(lambda: sender.enqueue(message) and inbox.values)  # noqa: B023
             await receiver.flush()

@@ -106,7 +106,7 @@ async def _listened_to(found: Runs) -> bool:
 
     sink = MessageCollectingSink(Owner())
     connection = await found.connection()
-    await connection.subscribe("answer", sink)
+    await connection.subscriptions.subscribe("answer", sink)
     await connection.send(b"PUB test.servers.id.one answer 0\r\n\r\n")
     await connection.flush()
     return b"" not in answers

@@ -124,7 +124,7 @@ class NatsRouteMonitor:
 
     async def run(self) -> None:
         """Check all paths until cancelled."""
-        await self._receives.subscribe(f"{self._inbox}.*", self._sink, on_change=lambda _: None)
+        await self._receives.subscriptions.subscribe(f"{self._inbox}.*", self._sink, on_change=lambda _: None)
         while True:
             await trio.sleep(PROBE_INTERVAL)
             brokers = {self._requests.own, *self._requests.linked()}
@@ -162,9 +162,9 @@ class NatsRouteMonitor:
     async def _check(self, broker: str) -> None:
         """Ask a broker to publish a probe, and wait for it to arrive."""
         receives = self._receives
-        if not receives.connected or f"{self._inbox}.*" in receives.missing:
+        if not receives.connected or f"{self._inbox}.*" in receives.subscriptions.missing:
             return
-        before = (receives.reconnects, receives.moves)
+        before = (receives.reconnects, receives.migrator.moves)
         subject = f"{self._inbox}.{next(self._numbers)}".encode()
         arrival = self._waiting[subject] = trio.Event()
         try:
@@ -177,7 +177,11 @@ class NatsRouteMonitor:
             del self._waiting[subject]
         if arrival.is_set():
             self._works(broker, server)
-        elif receives.connected and not receives.silent and before == (receives.reconnects, receives.moves):
+        elif (
+            receives.connected
+            and not receives.silent
+            and before == (receives.reconnects, receives.migrator.moves)
+        ):
             self._fails(broker, server)
 
     def _works(self, broker: str, server: str) -> None:

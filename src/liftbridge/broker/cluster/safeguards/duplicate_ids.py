@@ -35,7 +35,8 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.metadata.initial_journal import BootstrapError
 from liftbridge.native._wire import MessageCollectingSink
-from liftbridge.net.nats.connection import NatsConnection, NatsPermissionError, NatsUnavailableError
+from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
+from liftbridge.net.nats.subscriber import NatsPermissionError
 from liftbridge.proto import internal_pb2
 from liftbridge.util.printable import printable
 
@@ -105,7 +106,7 @@ class DuplicateIdDetector:
         """Check that the server id is free, then start responding to such checks. Raises DuplicateIdError."""
         try:
             await self._probe()
-            await self._connection.subscribe(self._subject, self._requests)
+            await self._connection.subscriptions.subscribe(self._subject, self._requests)
         except NatsPermissionError as error:
             logger.warning("a duplicate of this server's id cannot be detected: %s", error)
             return
@@ -114,12 +115,12 @@ class DuplicateIdDetector:
 
     async def _probe(self) -> None:
         """Probe for a server with the same id. Raises DuplicateIdError, NatsPermissionError."""
-        await self._connection.subscribe(self._inbox(self._incarnation), self._answers)
+        await self._connection.subscriptions.subscribe(self._inbox(self._incarnation), self._answers)
         await self._connection.wait_connected()
-        refused = self._connection.refused_publishes
+        refused = self._connection.refused_publishes.count
         await self._ask()
         await self._connection.drain()
-        if self._connection.refused_publishes > refused:
+        if self._connection.refused_publishes.count > refused:
             raise NatsPermissionError(f"NATS does not let this server publish on {self._subject}")
         with trio.move_on_after(PROBE_TIMEOUT):
             await self._wakeup.wait()

@@ -82,8 +82,8 @@ class StandbyCoordinator:
             self._connection,
             lambda: (each for stream in self._state.streams.values() for each in stream.subjects),
         )
-        self._connection.may_move = self._may_move
-        self._connection.on_migrating = self._on_migrating
+        self._connection.migrator.may_move = self._may_move
+        self._connection.migrator.on_migrating = self._on_migrating
         self._held_messages = held_messages
         self._replicas = replicas
         self._running: set[Hashable] = set()
@@ -115,7 +115,7 @@ class StandbyCoordinator:
         if refused:
             reason = refused[min(refused)]
             yield f"followers of {_describe_streams(refused)} cannot listen for plain messages: {reason}"
-        if dependent and len(self._connection.servers) > 1:
+        if dependent and len(self._connection.dialer.servers) > 1:
             yield (
                 f"all replicas of {_describe_streams(dependent)} receive plain messages from the NATS server "
                 f"{own}, and would lose some with it. List several working NATS servers in nats.servers"
@@ -294,7 +294,7 @@ class StandbyCoordinator:
         if (partition := self._replica_for(ref)) is None or partition.intake.complete_standby is None:
             return standby_pb2.Held()
 
-        if not question.max_bytes and self._connection.has_migrated_within(UNORDERED_SECONDS):
+        if not question.max_bytes and self._connection.links.has_migrated_within(UNORDERED_SECONDS):
             return standby_pb2.Held(later=True)  # the leader should prefer a listener that has kept the order
 
         def has_caught_up() -> bool:

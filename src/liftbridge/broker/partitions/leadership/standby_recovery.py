@@ -70,7 +70,9 @@ class StandbyRestorer:
         if not isinstance(role, LeaderRole):
             return
         intake.set_write_problem(role.write_problem)
-        is_possible = connection.is_intact and not connection.is_migrating and intake not in self._running
+        is_possible = (
+            connection.is_intact and not connection.links.is_migrating and intake not in self._running
+        )
         if is_possible and intake.state is IntakeState.RECOVERING and intake.standby is not None:
             recovery = StandbyRecovery(
                 intake, intake.standby, self._requests, self.nats_paths.drain_at, self._timeout
@@ -121,7 +123,7 @@ class StandbyRecovery:
         first = self._replica.log.next_offset
         try:
             was_complete = standby.state.is_complete
-            is_unordered = self._connection.has_migrated_within(UNORDERED_SECONDS)
+            is_unordered = self._connection.links.has_migrated_within(UNORDERED_SECONDS)
             if intake.gets_no_ack and (is_unordered or not was_complete):
                 await self._fetch_from_any()
             # If the standby was complete and asked a listener only for the order of the messages, it has lost

@@ -6,7 +6,7 @@ All subscriptions use one connection and one sink, so the messages of a publishe
 over all subjects.
 
 The subscription to a removed subject stays for `OVERLAP`, because NATS may still be routing a message to it
-that an added subject matches too (`NatsConnection.finish`). Meanwhile it also gets a share of the new
+that an added subject matches too (`NatsSubscriber.finish`). Meanwhile it also gets a share of the new
 messages that match both. A filter passes these on, and drops the ones that match no current subject.
 
 A change of role on this server replaces no subscription: the new role attaches its own sink (`set_sink`).
@@ -27,7 +27,8 @@ from typing import Generic, TypeVar
 import trio
 
 from liftbridge.native._wire import PartitionSink, SubjectFilterSink, SubscriptionSink
-from liftbridge.net.nats.connection import PROPAGATION_DELAY, NatsConnection
+from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.migration import PROPAGATION_DELAY
 
 # How long the subscription to a removed subject stays, in seconds.
 OVERLAP = 30.0
@@ -116,38 +117,38 @@ class SubjectSubscriptions(Generic[Sink]):
         if group != self.group:
             self.group = group
             for sid in (*self._leaving, *self._sids.values()):
-                self._connection.change_queue(sid, group)
+                self._connection.subscriptions.change_queue(sid, group)
 
     def set_optional(self, *, is_optional: bool) -> None:
         """Set whether the subscriptions are dropped in favor of others when NATS limits their number."""
         if is_optional != self._is_optional:
             self._is_optional = is_optional
             for sid in self._sids.values():
-                self._connection.set_optional(sid, is_optional=is_optional)
+                self._connection.subscriptions.set_optional(sid, is_optional=is_optional)
 
     def set_sink(self, sink: Sink) -> None:
         """Deliver all further messages to another sink."""
         self.sink = sink
         for sid in self._sids.values():
-            self._connection.change_sink(sid, sink)
+            self._connection.subscriptions.change_sink(sid, sink)
         self._update_filter()
 
     def _update_filter(self) -> None:
         if self._leaving:
             recorded = SubjectFilterSink(self.sink, [*self._subjects, *filter(None, self._leaving.values())])
             for sid in self._leaving:
-                self._connection.change_sink(sid, recorded)
+                self._connection.subscriptions.change_sink(sid, recorded)
 
     def _request(self) -> None:
         for subject in self._subjects:
             if subject not in self._sids:
                 answered = partial(self._update_refused, subject)
-                self._sids[subject] = self._connection.request(
+                self._sids[subject] = self._connection.subscriptions.request(
                     subject, self.sink, self.group, answered, is_optional=self._is_optional
                 )
 
     async def _complete_change(self, removed: Sequence[int], changed: trio.Event) -> None:
-        await self._connection.wait_answers()
+        await self._connection.subscriptions.wait_answers()
         # In a load-balance group, the filter would drop messages that another stream has to store. And if
         # NATS refuses a subject, the old subscriptions may be what exceeds its `max_subscriptions`.
         must_end_soon = self.is_balanced or bool(self._refused)
@@ -157,7 +158,7 @@ class SubjectSubscriptions(Generic[Sink]):
             self._leaving |= {sid: "" for sid in removed if sid in self._leaving}
             self._update_filter()
             changed.set()
-        await self._connection.finish(removed, SHORT_OVERLAP if must_end_soon else OVERLAP)
+        await self._connection.subscriptions.finish(removed, SHORT_OVERLAP if must_end_soon else OVERLAP)
         self._leaving = {sid: subject for sid, subject in self._leaving.items() if sid not in removed}
         self._update_filter()
         changed.set()
@@ -183,7 +184,7 @@ class SubjectSubscriptions(Generic[Sink]):
         self.start(on_change)
         self.active = False
         try:
-            await self._connection.wait_answers()
+            await self._connection.subscriptions.wait_answers()
         except BaseException:
             self.end()
             raise
@@ -206,12 +207,12 @@ class SubjectSubscriptions(Generic[Sink]):
     def end(self) -> None:
         """Unsubscribe immediately. Messages in flight are dropped without an ack."""
         for sid in self.detach():
-            self._connection.unsubscribe(sid)
+            self._connection.subscriptions.unsubscribe(sid)
 
     async def finish(self) -> None:
         """Unsubscribe, and wait until the messages that NATS has sent have arrived."""
         if sids := self.detach():
-            await self._connection.finish(sids)
+            await self._connection.subscriptions.finish(sids)
 
 
 class NatsSubscriptions(SubjectSubscriptions[PartitionSink]):

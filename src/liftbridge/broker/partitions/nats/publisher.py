@@ -48,7 +48,7 @@ class NatsPublisher:
         self._read_cycle = read_cycle
         self.connection = connection
         connection.on_lost = self._on_lost
-        connection.on_refused = self._on_refused
+        connection.refused_publishes.on_refused = self._on_refused
         self._refused: set[str] = set()  # subjects that NATS has refused in this read cycle
         self.copies = NatsRepublishQueue(connection, read_cycle)
         self.routes = RouteTable(self.copies)
@@ -61,7 +61,7 @@ class NatsPublisher:
 
     async def start(self) -> None:
         """Subscribe to the inboxes. Call this once, before the first call."""
-        await self.connection.subscribe(self._inboxes, self.router)
+        await self.connection.subscriptions.subscribe(self._inboxes, self.router)
         await self._tracer.start()
 
     def _on_lost(self) -> None:
