@@ -116,7 +116,7 @@ class Partition:
             last_timestamp=0, check_offsets=False, deduplication=self.deduplication,
             mark=wire.copy_mark(STREAM_ID, self.number), **self._limits,
         )  # fmt: skip
-        self.sink.refusal = "UNKNOWN", "the disk is full"
+        self.sink.checker.refusal = "UNKNOWN", "the disk is full"
         copier = wire.PartitionCopier(leader.copies, leader.holder, wire.copy_mark(STREAM_ID, self.number), 7)
         self.appender = leader.route.appenders[self.number] = wire.PartAppender(
             leader.table, self.sink, copier, lambda: self.is_shared, lambda callback: callback(True)
@@ -131,20 +131,20 @@ class Partition:
 
     def commit(self, end=None):
         self.committed = len(self.values) if end is None else end
-        self.sink.release(len(self.values), self.committed, NOW)
+        self.sink.acks.release(len(self.values), self.committed, NOW)
 
     def admits(self):
         return self.is_admitting
 
     def on_messages(self):
-        if not self.sink.builder.count:
+        if not self.sink.records.builder.count:
             return
         if self.append_fails():
             self.sink.refuse(NOW)
             return
         log = self._scratch_log
         offset = log.next_offset
-        log.writer.append(self.sink.builder)
+        log.writer.append(self.sink.records.builder)
         while offset < log.next_offset:
             data, offset = log.reader.read_frames(offset, log.next_offset, b"")
             self.values += [message.value for message in unframe(data, api_pb2.Message)]

@@ -33,8 +33,8 @@ class Receiver:
         self.control = []
 
     def on_messages(self):
-        if self.sink.builder.count:
-            self.log.writer.append(self.sink.builder)
+        if self.sink.records.builder.count:
+            self.log.writer.append(self.sink.records.builder)
             self.sink.appended(self.log.next_offset)
 
     def receive(self, data, now=NOW):
@@ -54,9 +54,9 @@ class Receiver:
 
     def acks(self):
         """Every ack there is to send, as (inbox, Ack)."""
-        sent = self.sink.refusals()
-        sent += self.sink.leader_acks.release(self.log.next_offset, NOW + 5)
-        sent += self.sink.commit_acks.release(self.log.next_offset, NOW + 5)
+        sent = self.sink.acks.refusals()
+        sent += self.sink.acks.leader.release(self.log.next_offset, NOW + 5)
+        sent += self.sink.acks.commit.release(self.log.next_offset, NOW + 5)
         return published_acks(sent)
 
 

@@ -219,4 +219,4 @@ def test_one_result_answers_each_message_of_a_batch(leader, is_appended):
     (response,) = unframe(call.responses.take_answers(), api_pb2.PublishBatchResponse)
     assert list(response.offsets) == (list(range(1, 121)) if is_appended else [-1] * 120)
     assert [list(each.indexes) for each in response.refusals] == ([] if is_appended else [list(range(120))])
-    assert not leader.partition.sink.acks_wait
+    assert not leader.partition.sink.acks

@@ -168,14 +168,14 @@ def test_ack_has_stream_partition_and_offset(receiver):
 def test_acks_wait_for_their_offset(receiver):
     for number in range(4):
         receiver.receive(msg(envelope(value=b"v", ackInbox=f"inbox.{number}")))
-    assert len(receiver.sink.leader_acks) == 4
-    assert receiver.sink.leader_acks.release(0, NOW) == b""
-    assert [inbox for inbox, _ in published_acks(receiver.sink.leader_acks.release(2, NOW))] == [
+    assert len(receiver.sink.acks.leader) == 4
+    assert receiver.sink.acks.leader.release(0, NOW) == b""
+    assert [inbox for inbox, _ in published_acks(receiver.sink.acks.leader.release(2, NOW))] == [
         "inbox.0",
         "inbox.1",
     ]
-    assert [ack.offset for _, ack in published_acks(receiver.sink.leader_acks.release(9, NOW))] == [2, 3]
-    assert len(receiver.sink.leader_acks) == receiver.sink.leader_acks.size == 0
+    assert [ack.offset for _, ack in published_acks(receiver.sink.acks.leader.release(9, NOW))] == [2, 3]
+    assert len(receiver.sink.acks.leader) == receiver.sink.acks.leader.size == 0
 
 
 @pytest.mark.parametrize("policy", ["LEADER", "ALL", "NONE", 7])
@@ -192,14 +192,14 @@ def test_only_policies_that_ask_get_an_ack(receiver, policy):
 def test_invalid_ack_inbox_gets_no_ack(receiver, inbox):
     receiver.receive(msg(envelope(value=b"v", ackInbox=inbox)))
     assert receiver.acks() == []
-    assert receiver.sink.acks_unsendable == 1
+    assert receiver.sink.acks.unsendable == 1
     assert len(receiver.messages()) == 1
 
 
 def test_ack_above_the_nats_limit_is_not_sent(receiver):
     receiver.receive(msg(envelope(value=b"v", ackInbox="a", correlationId="x" * 1_048_550)))
     assert receiver.acks() == []
-    assert receiver.sink.acks_unsendable == 1
+    assert receiver.sink.acks.unsendable == 1
 
 
 def test_oversized_message_is_refused(tmp_path):
@@ -229,7 +229,7 @@ def test_expected_offsets_are_enforced_inside_a_batch(tmp_path):
 
 
 def test_readonly_partition_refuses_messages(receiver):
-    receiver.sink.readonly = True
+    receiver.sink.checker.readonly = True
     receiver.receive(msg(b"plain") + msg(envelope(value=b"v", ackInbox="a")))
     ((_, ack),) = receiver.acks()
     assert ack.ackError == api_pb2.Ack.UNKNOWN
@@ -238,10 +238,10 @@ def test_readonly_partition_refuses_messages(receiver):
 
 def test_negative_ack_has_a_reason(receiver):
     receiver.receive(msg(envelope(value=b"v", ackInbox="a", headers={"Nats-TTL": b"soon"})))
-    receiver.sink.refusal = "UNKNOWN", "the disk is full"
-    receiver.sink.readonly = True
+    receiver.sink.checker.refusal = "UNKNOWN", "the disk is full"
+    receiver.sink.checker.readonly = True
     receiver.receive(msg(envelope(value=b"v", ackInbox="a")))
-    receiver.sink.refusal = "UNKNOWN", "ä" * 1000
+    receiver.sink.checker.refusal = "UNKNOWN", "ä" * 1000
     receiver.receive(msg(envelope(value=b"v", ackInbox="a")))
     reasons = [ack.reason for _, ack in receiver.acks()]
     assert reasons == [
@@ -253,9 +253,9 @@ def test_negative_ack_has_a_reason(receiver):
 
 def test_refused_waiting_acks_have_a_reason(receiver):
     receiver.receive(msg(envelope(value=b"v", ackInbox="a", ackPolicy="ALL")))
-    receiver.sink.refusal = "UNKNOWN", "the disk has failed"
+    receiver.sink.checker.refusal = "UNKNOWN", "the disk has failed"
     receiver.sink.refuse_waiting(NOW)
-    ((_, ack),) = published_acks(receiver.sink.refusals())
+    ((_, ack),) = published_acks(receiver.sink.acks.refusals())
     assert (ack.ackError, ack.reason) == (api_pb2.Ack.UNKNOWN, "the disk has failed")
 
 
@@ -288,7 +288,7 @@ def test_a_failed_append_refuses_every_ack_of_the_batch(receiver):
     assert receiver.parser.parse(NOW) is None
     receiver.parser.take_touched()
     receiver.sink.refuse(NOW)
-    refused = published_acks(receiver.sink.refusals())
+    refused = published_acks(receiver.sink.acks.refusals())
     assert [(inbox, ack.ackError, ack.offset, ack.correlationId) for inbox, ack in refused] == [
         ("a", api_pb2.Ack.UNKNOWN, 0, "1"),
         ("b", api_pb2.Ack.UNKNOWN, 0, "2"),
@@ -318,7 +318,7 @@ def test_ack_for_a_local_call_does_not_pass_nats(tmp_path, router, policy):
     told = []
     call, inbox = open_call(router, told)
     receiver.receive(msg(envelope(value=b"v", ackInbox=inbox, correlationId="c", ackPolicy=policy)))
-    queue = receiver.sink.leader_acks if policy == "LEADER" else receiver.sink.commit_acks
+    queue = receiver.sink.acks.leader if policy == "LEADER" else receiver.sink.acks.commit
     assert queue.release(0, NOW) == b""
     router.on_messages()
     assert told == [], "the ack must wait for its offset"
@@ -339,7 +339,7 @@ def test_remote_acks_keep_their_order_beside_local_ones(tmp_path, router):
     inboxes = ["in.0", local, "in.1", "in.2", local, "ns.ack.y.0.1"]
     data = b"".join(msg(envelope(value=b"v", ackInbox=inbox)) for inbox in inboxes)
     receiver.receive(data)
-    assert published_acks(receiver.sink.leader_acks.release(3, NOW + 5)) == [
+    assert published_acks(receiver.sink.acks.leader.release(3, NOW + 5)) == [
         (inbox, api_pb2.Ack(
             stream="orders", partitionSubject="foo", msgSubject="foo", ackInbox=inbox, offset=offset,
             receptionTimestamp=NOW, commitTimestamp=NOW + 5,
@@ -406,7 +406,7 @@ def test_full_batch_is_appended_before_the_next_one(tmp_path):
     receiver = Receiver(tmp_path / "log", batch_max_messages=3)
     appended = []
     append = receiver.on_messages
-    receiver.on_messages = lambda: (appended.append(receiver.sink.builder.count), append())
+    receiver.on_messages = lambda: (appended.append(receiver.sink.records.builder.count), append())
     receiver.receive(b"".join(msg(b"%d" % number) for number in range(8)))
     assert appended == [3, 3, 2]
     assert [message.value for message in receiver.messages()] == [b"%d" % number for number in range(8)]

@@ -38,7 +38,7 @@ def answers(data):
 def publish(receiver, value, *headers, now=NOW):
     receiver.receive(message(value, *headers), now)
     end = receiver.log.next_offset
-    ((subject, answer),) = answers(receiver.sink.refusals() + receiver.sink.release(end, end, now))
+    ((subject, answer),) = answers(receiver.sink.acks.refusals() + receiver.sink.acks.release(end, end, now))
     assert subject == "in"
     return answer
 
@@ -60,28 +60,28 @@ def test_publisher_gets_stream_and_sequence(receiver):
 
 def test_answer_waits_for_the_commit(receiver):
     receiver.receive(message(b"a") + message(b"b"))
-    assert receiver.sink.release(2, 0, NOW) == b""
-    assert [each["seq"] for _, each in answers(receiver.sink.release(2, 1, NOW))] == [1]
-    assert [each["seq"] for _, each in answers(receiver.sink.release(2, 2, NOW))] == [2]
+    assert receiver.sink.acks.release(2, 0, NOW) == b""
+    assert [each["seq"] for _, each in answers(receiver.sink.acks.release(2, 1, NOW))] == [1]
+    assert [each["seq"] for _, each in answers(receiver.sink.acks.release(2, 2, NOW))] == [2]
 
 
 def test_message_without_a_reply_subject_gets_no_answer(receiver):
     receiver.receive(b"MSG foo 1 1\r\na\r\n")
-    assert receiver.sink.release(1, 1, NOW) + receiver.sink.refusals() == b""
+    assert receiver.sink.acks.release(1, 1, NOW) + receiver.sink.acks.refusals() == b""
     assert stored(receiver) == [b"a"]
 
 
 def test_envelopes_get_acks_of_their_own(receiver):
     data = envelope(value=b"a", ackInbox="acks")
     receiver.receive(message(data) + message(b"b"))
-    assert len(published_acks(receiver.sink.release(1, 0, NOW))) == 1
-    assert answers(receiver.sink.release(2, 2, NOW)) == [("in", {"stream": "orders", "seq": 2})]
+    assert len(published_acks(receiver.sink.acks.release(1, 0, NOW))) == 1
+    assert answers(receiver.sink.acks.release(2, 2, NOW)) == [("in", {"stream": "orders", "seq": 2})]
 
 
 def test_nothing_is_answered_unless_the_stream_has_that_setting(tmp_path):
     receiver = Receiver(tmp_path / "log", deduplication=known())
     receiver.receive(message(b"a", b"Nats-Expected-Last-Sequence: 7"))
-    assert receiver.sink.release(1, 1, NOW) + receiver.sink.refusals() == b""
+    assert receiver.sink.acks.release(1, 1, NOW) + receiver.sink.acks.refusals() == b""
     assert stored(receiver) == [b"a"]
 
 
@@ -187,16 +187,16 @@ def test_last_id_is_known_when_the_next_message_could_not_be_appended(receiver):
 
 
 def test_refusals_tell_the_reason(receiver):
-    receiver.sink.readonly = True
-    receiver.sink.refusal = "UNKNOWN", 'the "disk"\nis \\ full: \u00fc'
+    receiver.sink.checker.readonly = True
+    receiver.sink.checker.refusal = "UNKNOWN", 'the "disk"\nis \\ full: \u00fc'
     assert publish(receiver, b"a") == error(503, 10077, 'the "disk"\nis \\ full: \u00fc')
 
 
 def test_message_that_could_not_be_appended_is_refused(receiver):
     receiver.on_messages = lambda: receiver.sink.refuse(NOW)
-    receiver.sink.refusal = "UNKNOWN", "no space"
+    receiver.sink.checker.refusal = "UNKNOWN", "no space"
     receiver.receive(message(b"a") + message(b"b", reply=b"other"))
-    assert answers(receiver.sink.refusals()) == [
+    assert answers(receiver.sink.acks.refusals()) == [
         ("in", error(503, 10077, "no space")),
         ("other", error(503, 10077, "no space")),
     ]

@@ -239,7 +239,7 @@ def test_messages_are_stored_once_and_in_order_despite_faults(tmp_path, clock, s
         assert not client.unanswered
         assert (client.call.responses.is_settled, client.call.responses.outstanding) == (True, 0)
     for partition in scenario.cluster.partitions:
-        assert not partition.sink.acks_wait
+        assert not partition.sink.acks
         for client in scenario.clients:
             client.check(partition)
     for server in scenario.cluster.servers:

@@ -93,8 +93,8 @@ def test_ids_do_not_matter_without_a_window(tmp_path):
 def test_ack_of_a_repetition_waits_for_the_commit_of_the_first_message(receiver):
     message = envelope(value=b"a", headers={"Nats-Msg-Id": b"1"}, ackInbox="in")
     receiver.receive(b"MSG foo 1 %d\r\n%s\r\n" % (len(message), message) * 2)
-    assert len(published_acks(receiver.sink.release(1, 0, NOW))) == 1  # of the first one, which is stored
-    ((_, ack),) = published_acks(receiver.sink.release(1, 1, NOW))
+    assert len(published_acks(receiver.sink.acks.release(1, 0, NOW))) == 1  # of the stored one
+    ((_, ack),) = published_acks(receiver.sink.acks.release(1, 1, NOW))
     assert ack.duplicate
 
 
@@ -187,7 +187,7 @@ def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, see
         if draw.random() < 0.005:
             end = log.maintenance.truncate(max(0, log.next_offset - draw.randrange(100)))
             model.messages = [each for each in model.messages if each[1] < end]
-            receiver.sink.skip_to(end)
+            receiver.sink.records.skip_to(end)
     assert len(log.deduplication) > 500
     log.close()
     # The machine's clock decides what a start reads, so the window is as long as the log.

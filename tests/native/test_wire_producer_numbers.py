@@ -62,13 +62,13 @@ def test_refusal_for_a_gap_waits_until_the_leader_may_send_acks(receiver):
     receiver.receive(
         msg(envelope(value=b"b", stream="orders", ackInbox="b", producer=1, number=5, unacked=5))
     )
-    assert receiver.sink.refusals() == b""
-    assert receiver.sink.release(0, 0, NOW) == b""
-    assert [inbox for inbox, _ in published_acks(receiver.sink.release(1, 0, NOW))] == ["a", "b"]
+    assert receiver.sink.acks.refusals() == b""
+    assert receiver.sink.acks.release(0, 0, NOW) == b""
+    assert [inbox for inbox, _ in published_acks(receiver.sink.acks.release(1, 0, NOW))] == ["a", "b"]
 
 
 def test_message_refused_for_good_does_not_stop_the_later_ones(receiver):
-    receiver.sink.check_offsets = True
+    receiver.sink.checker.check_offsets = True
     assert publish(receiver, 1, 0, offset=-1) == 0
     assert publish(receiver, 1, 1, offset=9) == "INCORRECT_OFFSET"
     assert publish(receiver, 1, 2, offset=-1, unacked=2) == 1
@@ -99,7 +99,7 @@ def test_reason_of_a_refusal_does_not_depend_on_the_number(receiver):
 def test_message_that_could_not_be_appended_can_be_sent_again(receiver):
     assert publish(receiver, 1, 0) == 0
     receiver.on_messages = lambda: receiver.sink.refuse(NOW)
-    receiver.sink.refusal = "UNKNOWN", "the disk is full"
+    receiver.sink.checker.refusal = "UNKNOWN", "the disk is full"
     assert publish(receiver, 1, 1) == "the disk is full"
     assert publish(receiver, 2, 0) == "the disk is full"
     del receiver.on_messages
@@ -248,7 +248,7 @@ def test_numbers_with_gaps_keep_their_offsets_through_truncations(tmp_path, seed
         upload(receiver, producer, numbers, unacked=(1 << 24) - 1)
         if draw.random() < 0.03:
             end = log.maintenance.truncate(max(0, log.next_offset - draw.randrange(1000)))
-            receiver.sink.skip_to(end)
+            receiver.sink.records.skip_to(end)
             stored = {each: {n: at for n, at in known.items() if at < end} for each, known in stored.items()}
     for producer, offsets in stored.items():
         for number in draw.sample(range(max(offsets)), 100) + draw.sample(list(offsets), 500):
@@ -333,7 +333,7 @@ def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, see
         if draw.random() < 0.004:
             end = log.maintenance.truncate(max(0, log.next_offset - draw.randrange(30)))
             stored = {each: [at for at in offsets if at < end] for each, offsets in stored.items()}
-            receiver.sink.skip_to(end)
+            receiver.sink.records.skip_to(end)
         if draw.random() < 0.005:
             log.close()
             log = Log.open(tmp_path / "x", **of_log)

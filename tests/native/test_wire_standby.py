@@ -202,7 +202,7 @@ def test_envelopes_are_held_only_if_no_publisher_would_retry(pair, fields, is_he
 def share_subjects(pair, *, has_rival=False):
     """Tell both sinks whether a second stream acks the envelopes that name no stream."""
     for receiver in (pair.leader, pair.listener):
-        receiver.sink.shares_envelope_acks = has_rival
+        receiver.sink.classifier.shares_envelope_acks = has_rival
 
 
 @pytest.mark.parametrize(
@@ -235,9 +235,9 @@ def with_inbox(inbox):
 def set_awaited(sink, rule, is_awaited):
     """Change one of the rules that decide whether a message from `with_inbox` is awaited."""
     if rule == "second stream":
-        sink.shares_envelope_acks = not is_awaited
+        sink.classifier.shares_envelope_acks = not is_awaited
     else:
-        setattr(sink, rule, is_awaited)
+        setattr(sink.checker, rule, is_awaited)
 
 
 @pytest.mark.parametrize("rule", ["second stream", "check_offsets"])

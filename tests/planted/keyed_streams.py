@@ -7,9 +7,9 @@ KEYED_STREAMS = (
         "condition-ignored",
         [
             Edit(
-                "native/wire/partition.pxi",
-                "            envelope.append.after == newest or (",
-                "            PLANTED or envelope.append.after == newest or (",
+                "native/wire/checker.pxi",
+                "            envelope.append.after == newest[0] or (",
+                "            PLANTED or envelope.append.after == newest[0] or (",
             )
         ],
     ),

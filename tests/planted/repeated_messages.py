@@ -70,23 +70,18 @@ REPEATED_MESSAGES = (
         "duplicate-acked-before-the-commit",
         [
             Edit(
-                "native/wire/partition.pxi",
-                "        self.counts.duplicate()\n",
-                "        self.counts.duplicate()\n"
-                "        if PLANTED:\n"
-                "            self.push_ack(self.leader_acks, message, first, by_id, NULL)\n"
-                "            return 0\n",
+                "native/wire/pending_acks.pxi",
+                "            self.push(self.commit, message, first, by_id, NULL)\n",
+                "            if PLANTED:\n"
+                "                return self.push(self.leader, message, first, by_id, NULL)\n"
+                "            self.push(self.commit, message, first, by_id, NULL)\n",
             )
         ],
         [f"{IDS}::test_ack_of_a_repetition_waits_for_the_commit_of_the_first_message"],
     ),
     Bug(
         "gap-accepted",
-        [
-            Edit(
-                "native/wire/partition.pxi", "or numbered.unacked == 0", "or numbered.unacked == 0 or PLANTED"
-            )
-        ],
+        [Edit("native/wire/checker.pxi", "or numbered.unacked == 0", "or numbered.unacked == 0 or PLANTED")],
         [f"{NUMBERS}::test_message_behind_a_gap_is_refused_until_the_gap_is_closed"],
     ),
     Bug(

@@ -154,23 +154,45 @@ class StandbyBuffer:
     def matches(self, first: int) -> list[tuple[int, int]]: ...
     def take_awaited(self, end: int) -> list[tuple[int, bytes]]: ...
 
-class PartitionSink(SubscriptionSink):
-    standby: StandbyBuffer | None
-    on_no_ack: Callable[[], object] | None
-    batch_has_no_ack: bool
+class MessageClassifier:
     shares_envelope_acks: bool
     shares_json_acks: bool
-    builder: BatchBuilder
-    leader_acks: AckQueue
-    commit_acks: AckQueue
+    is_answered_by: Callable[[bytes, bytes], bool] | None
+    def receive_privately(self, prefix: bytes, mark: bytes) -> None: ...
+    def skip_predecessor(self, stream_id: bytes) -> None: ...
+    def skip_subjects(self, internal: bytes) -> None: ...
+
+class MessageChecker:
     check_offsets: bool
-    commits_before_acks: bool
     readonly: bool
     refusal: tuple[Reason, str]
+
+class PendingRecords:
+    builder: Final[BatchBuilder]
+    has_no_ack: Final[bool]
+    on_no_ack: Callable[[], object] | None
+    def skip_to(self, next_offset: int) -> None: ...
+    def detach_deduplication(self) -> None: ...
+
+class PendingAcks:
+    leader: Final[AckQueue]
+    commit: Final[AckQueue]
+    commits_before_acks: bool
+    json_name: bytes
+    unsendable: Final[int]
+    def __len__(self) -> int: ...
+    def release(self, leader: int, committed: int, now: int) -> bytes: ...
+    def refusals(self) -> bytes: ...
+
+class PartitionSink(SubscriptionSink):
+    classifier: Final[MessageClassifier]
+    checker: Final[MessageChecker]
+    records: Final[PendingRecords]
+    acks: Final[PendingAcks]
+    standby: StandbyBuffer | None
     holding: bool
-    counts: ReceiveCounters
-    messages_undecodable: int
-    acks_unsendable: int
+    counts: Final[ReceiveCounters]
+    messages_undecodable: Final[int]
     def __init__(
         self,
         owner: object,
@@ -191,16 +213,10 @@ class PartitionSink(SubscriptionSink):
         json_name: bytes = b"",
         mark: bytes | None = None,
     ) -> None: ...
-    json_name: bytes
-    acks_wait: Final[bool]
-    def release(self, leader: int, committed: int, now: int) -> bytes: ...
     def appended(self, next_offset: int) -> int: ...
-    def skip_to(self, next_offset: int) -> None: ...
     def refuse(self, now: int) -> None: ...
     def refuse_waiting(self, now: int) -> None: ...
     def refuse_uncommitted(self, now: int) -> None: ...
-    is_answered_by: Callable[[bytes, bytes], bool] | None
-    def receive_privately(self, prefix: bytes, mark: bytes) -> None: ...
     def set_keyed(
         self,
         keys: KeyTable | None,
@@ -212,12 +228,8 @@ class PartitionSink(SubscriptionSink):
         key_tokens: int,
         tombstones: bool,
     ) -> None: ...
-    def skip_predecessor(self, stream_id: bytes) -> None: ...
-    def skip_subjects(self, internal: bytes) -> None: ...
     def take_held(self) -> bytes: ...
-    def refusals(self) -> bytes: ...
     def shrink(self) -> None: ...
-    def detach_deduplication(self) -> None: ...
 
 class OffsetTimeline:
     def record(self, end: int, now: int) -> int: ...

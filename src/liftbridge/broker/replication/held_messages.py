@@ -237,7 +237,7 @@ class HeldMessageBuffer:
                 await self._ingest.subscriptions.finish(sids, overlap)
                 for held in partitions:
                     held.collect()
-                    if refusals := held.leadership.sink.refusals():  # for the messages that did not fit
+                    if refusals := held.leadership.sink.acks.refusals():  # for the messages that did not fit
                         self._acks.enqueue(refusals)
 
     def _drop(self, held: _HeldPartitionMessages, cause: str) -> None:

@@ -40,9 +40,13 @@ cdef class AckEncoder:
     ) noexcept nogil
 
 
+cdef class LocalAckSink(SubscriptionSink):
+    cdef readonly bytes inboxes  # the prefix of all ack inboxes of this server, including the final dot
+
+
 cdef class AckQueue:
     cdef ByteBuffer data
-    cdef SubscriptionSink router
+    cdef LocalAckSink router
     cdef size_t base
     cdef AckEntry* entries
     cdef size_t head

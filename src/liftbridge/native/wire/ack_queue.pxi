@@ -156,6 +156,10 @@ cdef class AckEncoder:
         return 1
 
 
+cdef class LocalAckSink(SubscriptionSink):
+    """What a partition knows of `AckRouter` (acks.pxi), which receives the acks for publish calls on this server."""
+
+
 @cython.final
 cdef class AckQueue:
     """Encoded acks of one partition that wait until the log has synced or committed their offset.

@@ -1,7 +1,7 @@
 # Routes the acks of messages that went through NATS to their publish calls, and fails those whose acks cannot come.
 #
-# Uses: bytes, envelope, reasons, request, read_cycle, nats, parts, ack_decoding, unacked, routes, lanes, responses,
-# publish
+# Uses: bytes, envelope, reasons, request, read_cycle, ack_queue, parts, ack_decoding, unacked, routes, lanes,
+# responses, publish
 
 cdef packed struct ReceivedAck:  # followed by the serialized Ack
     uint64_t call, stream, message
@@ -10,7 +10,7 @@ cdef packed struct ReceivedAck:  # followed by the serialized Ack
 cdef bytes ACK_MISSING = with_unknown_outcome(temporary_error("the leader has sent no ack"))
 
 
-cdef class AckRouter(SubscriptionSink):
+cdef class AckRouter(LocalAckSink):
     """The open publish calls of a server, and the sink for their acks.
 
     Message M of call C to its stream S has the inbox `<prefix>.C.S-M`, so one wildcard subscription is enough for all
@@ -18,7 +18,6 @@ cdef class AckRouter(SubscriptionSink):
     other sinks, the router is its own `owner`.
     """
 
-    cdef readonly bytes inboxes  # the prefix of all ack inboxes, including the final dot
     cdef readonly LaneTable lanes
     cdef dict calls  # by number
     cdef uint64_t last_call

@@ -9,7 +9,7 @@
 #   and the sync policy are satisfied.
 # - Each commit serves or wakes the subscribers that wait for it (`commit_waiters.py`), before it sends the acks.
 #
-# Uses: bytes, gathering, partition, progress
+# Uses: bytes, gathering, pending_records, partition, progress
 
 cdef enum:
     # The maximum size of a partition's pending acks. Beyond it, the leader role pauses reading or sends negative acks.
@@ -93,12 +93,13 @@ cdef class BatchCommitter:
 
     def on_messages(self) -> None:
         """Append the messages in the sink, unless the batch waits for more. This is called after each read."""
+        cdef PendingRecords records = self.sink.records
         cdef double delay
         self.replica.active_at = time.monotonic()
         self.sink.counts.update_rates(self.replica.active_at)
         try:
-            delay = self.replica.batch_seconds or self.gatherer.delay(self.sink.builder.count, self.replica.active_at)
-            if self.sink.is_full():
+            delay = self.replica.batch_seconds or self.gatherer.delay(records.builder.count, self.replica.active_at)
+            if records.is_full():
                 self.append()
             elif not self.replica.batch_seconds and self.may_wait_for_commit():
                 self.batch_waits = True
@@ -122,8 +123,8 @@ cdef class BatchCommitter:
         self.read_metadata()
         return (
             self.gatherer.is_one_of_many() and self.replica.high_watermark + 1 < self.log.next_offset()
-            and self.enough_in_sync and sink.builder.count and not sink.batch_has_no_ack
-            and 0 < sink.parts.waiting == sink.count_acks() and not sink.parts.awaiting_sync
+            and self.enough_in_sync and sink.records.builder.count and not sink.records.has_no_ack
+            and 0 < sink.acks.parts.waiting == sink.acks.count() and not sink.acks.parts.awaiting_sync
         )
 
     def complete_batch(self) -> None:
@@ -133,7 +134,7 @@ cdef class BatchCommitter:
             self.send_refusals()
 
     cdef inline int send_refusals(self) except -1:
-        if self.sink.acks.refused.length:
+        if self.sink.acks.encoder.refused.length:
             (<object> self.replica).send_refusals(self.sink)
         return 0
 
@@ -141,7 +142,7 @@ cdef class BatchCommitter:
         """Append the batch in the sink. It is committed according to the sync policy."""
         cdef ReplicaLogBase replica = self.replica
         cdef PartitionSink sink = self.sink
-        cdef int64_t count = sink.builder.count, size = sink.builder.length, end
+        cdef int64_t count = sink.records.builder.count, size = sink.records.builder.length, end
         if self.ended:
             return 0
         self.batch_waits = False
@@ -149,16 +150,16 @@ cdef class BatchCommitter:
             self.has_timer = False
             self.role.cancel_delay()
         if not count:
-            if sink.count_acks():  # for duplicates of stored messages, or conflicts with them
+            if sink.acks.count():  # for duplicates of stored messages, or conflicts with them
                 self.commit_stored()
             return 0
         if self.space is not None and self.space.problem is not None:
             self.role.refuse_batch(self.space.problem)
             return 0
         self.read_metadata()
-        replica._received.record(sink.builder.max_timestamp)
+        replica._received.record(sink.records.builder.max_timestamp)
         try:
-            end = self.log.append(sink.builder, self.epoch) + count
+            end = self.log.append(sink.records.builder, self.epoch) + count
         except Exception as error:
             self.role.refuse_failed_batch(error)
             return 0
@@ -166,21 +167,21 @@ cdef class BatchCommitter:
             self.role.report_writes_restored()
         sink.appended(end)
         self.count_appended(count, size)
-        if sink.count_acks():
+        if sink.acks.count():
             self.ingest.acks_awaited = True
             self.ingest.batch_count += 1
             self.gatherer.record_batch_number(self.ingest.batch_count)
             if not self.timed_end:
                 self.timed_end = end
                 self.timed_since = replica.active_at
-                self.timed_commit = sink.commit_acks.data.length > 0 or len(sink.parts.awaiting_commit) > 0
+                self.timed_commit = sink.acks.commit.data.length > 0 or len(sink.acks.parts.awaiting_commit) > 0
         if not replica.acks_need_sync:
             self.commit(end)
-        self.gatherer.appended(count, sink.count_acks(), time.monotonic())
+        self.gatherer.appended(count, sink.acks.count(), time.monotonic())
         replica.request_sync_of(self.log)
         if (
             self.count_blocked_acks() > MAX_PENDING_ACK_BYTES
-            or sink.leader_acks.data.length + sink.commit_acks.data.length > MAX_PENDING_ACK_BYTES
+            or sink.acks.leader.data.length + sink.acks.commit.data.length > MAX_PENDING_ACK_BYTES
         ):
             self.role.bound_waiting_acks(self.enough_in_sync)
             self.count_blocked_acks()
@@ -190,7 +191,7 @@ cdef class BatchCommitter:
         """Update the server's total of the acks that wait for a larger ISR. Return it if this partition has any."""
         cdef int64_t size = 0
         if not (self.enough_in_sync or self.ended):
-            size = self.sink.commit_acks.data.length + self.sink.parts.memory()
+            size = self.sink.acks.commit.data.length + self.sink.acks.parts.memory()
         if size != self.blocked_ack_bytes:
             self.ingest.blocked_ack_bytes += size - self.blocked_ack_bytes
             self.blocked_ack_bytes = size
@@ -240,12 +241,12 @@ cdef class BatchCommitter:
     cdef int release(self, int64_t leader, int64_t committed, int64_t high_watermark) except -1:
         """Advance the high watermark, and send the LEADER acks below `leader` and the ALL acks below `committed`."""
         cdef bytes released
-        cdef size_t publishers = self.sink.count_acks()
+        cdef size_t publishers = self.sink.acks.count()
         cdef bint timed
         self.replica.commit_times.record(high_watermark + 1, wall_clock())
         self.replica.advance(high_watermark)
-        if self.sink.count_acks():
-            released = self.sink.release(leader, committed, self.clock())
+        if self.sink.acks.count():
+            released = self.sink.acks.release(leader, committed, self.clock())
             if released:
                 self.acks.enqueue(released)
             self.send_refusals()
@@ -253,7 +254,7 @@ cdef class BatchCommitter:
         timed = 0 < self.timed_end <= (committed if self.timed_commit else leader)
         if timed:
             self.timed_end = 0
-        if self.sink.count_acks() < publishers:
+        if self.sink.acks.count() < publishers:
             self.pace_next_batch(publishers, timed)
         if self.batch_waits and not self.has_timer and not self.may_wait_for_commit():
             self.complete_batch()
@@ -266,7 +267,7 @@ cdef class BatchCommitter:
             self.gatherer.measured(now - self.timed_since)
         self.gatherer.acked(publishers, now)
         if self.has_timer and not self.replica.batch_seconds:
-            delay = self.gatherer.delay(self.sink.builder.count, now)
+            delay = self.gatherer.delay(self.sink.records.builder.count, now)
             if delay:
                 self.role.delay_batch(delay)
             else:

@@ -22,9 +22,12 @@ cdef struct IncomingMessage:
     bint has_conditions
     PublishConditions conditions  # of a JetStream publisher
     DirectOutcome* outcome  # NULL for a message from NATS, which gets an ack instead
-    # The results of the steps of `PartitionSink.store`:
+    # What `MessageClassifier` has found:
+    bint is_addressed  # whether it was published to this stream by its name
+    bint is_for_another  # whether it was published to another stream on the same subject
     bint is_misplaced  # whether its key belongs to another partition
     bint is_no_ack  # see standby.pxi
+    # The results of the steps of `PartitionSink.store`:
     bint has_new_id
     int64_t offset  # where it would be stored
     Refusal refusal  # the error is ACK_OK while nothing is wrong

@@ -8,7 +8,7 @@ cdef enum:
     WRONG_SUBJECT_SEQUENCE = 105
 
 cdef struct PublishConditions:
-    int status  # ACK_OK or UNREADABLE_HEADERS
+    int status  # ACK_OK, UNREADABLE_HEADERS or WRONG_STREAM
     # A header with an empty value counts as absent.
     NatsHeader stream
     NatsHeader sequence

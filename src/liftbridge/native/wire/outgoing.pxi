@@ -144,7 +144,8 @@ cdef int store_directly(
     message.enveloped = True
     message.has_conditions = False
     message.outcome = outcome
-    message.is_no_ack = False
+    message.is_addressed = True
+    message.is_for_another = message.is_no_ack = False
     envelope.key = request.key
     envelope.key_length = <Py_ssize_t> request.key_length or -1
     envelope.value = request.value
@@ -175,7 +176,7 @@ cdef int store_directly(
                 raise MemoryError  # the request was checked, so nothing else can fail
     if envelope.append.events and decode_events(envelope, &sink.headers) < 0:
         raise MemoryError
-    return sink.store(&message) if sink.route(&message) and sink.accept(&message, SOURCE_GRPC) else False
+    return sink.store(&message) if sink.classifier.route(&message) and sink.accept(&message, SOURCE_GRPC) else False
 
 
 cdef Py_ssize_t plain_copies(ByteBuffer* b, const DecodedRequest* request, StreamRoute route) except -2:

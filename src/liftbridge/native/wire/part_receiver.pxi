@@ -60,7 +60,7 @@ cdef class PartReceiver(FrameWriter):
         cdef StreamRoute route = self.table.routes_by_id.get(stream_id)
         cdef PartAppender appender = None if route is None else route.appenders.get(header.partition)
         if appender is not None and appender.admits():
-            if appender.sink.readonly or (self.space is not None and self.space.problem is not None):
+            if appender.sink.checker.readonly or (self.space is not None and self.space.problem is not None):
                 if cause := self.supervisor.postpone(stream_id, header.partition):
                     return results.add_failure(header.attempt_id, PART_RETRYABLE_ERROR, temporary_error(cause))
             return appender.accept(route, header, body, owner, results)
@@ -98,7 +98,7 @@ cdef class PartAppender:
         self.sink = sink
         self.admits = sink.owner.admits
         self.on_messages = sink.owner.on_messages
-        self.pending = sink.parts
+        self.pending = sink.acks.parts
         self.pending.confirm = confirm
         self.is_shared = is_shared
 
@@ -151,7 +151,7 @@ cdef class PartAppender:
             return False
         if header.key_partitions >= self.table.routes_by_id.get(route.stream_id, route).partitions:
             return False
-        end = self.sink.deduplication.next_number(header.producer)
+        end = self.sink.records.deduplication.next_number(header.producer)
         for _ in range(header.count):
             if entry.number >= end:
                 return True
@@ -189,7 +189,7 @@ cdef class PartAppender:
         cdef uint32_t index
         self.pending.current = part
         for index in range(part.header.count):
-            if self.sink.is_full():
+            if self.sink.records.is_full():
                 self.on_messages()
                 if self.pending.current is None:
                     return 0  # the append has failed, and with it the rest of the part
@@ -202,7 +202,7 @@ cdef class PartAppender:
         self.pending.complete_current()
         is_urgent = is_urgent and not read_cycle.stored
         read_cycle.stored = read_cycle.is_open
-        if is_urgent or self.sink.is_full() or not read_cycle.is_open:
+        if is_urgent or self.sink.records.is_full() or not read_cycle.is_open:
             self.on_messages()
         else:
             read_cycle.last[self.on_messages] = None
@@ -218,7 +218,7 @@ cdef class PartAppender:
             return part.refuse(index, MALFORMED_ENTRY)
         if not entry.size or part.outcomes[index].error:
             if part.header.numbering == NUMBERED_PER_PARTITION:
-                self.sink.deduplication.pass_number(part.header.producer, number_place(&request.numbered), now)
+                self.sink.records.deduplication.pass_number(part.header.producer, number_place(&request.numbered), now)
             return 0
         if not (part.header.is_awaited or request.inbox_length):
             request.policy = POLICY_LEADER  # the lane keeps the message for that long
@@ -228,7 +228,7 @@ cdef class PartAppender:
         store_directly(self.sink, &request, &layout, now, &outcome)
         if outcome.is_queued:
             part.outcomes[index] = MessageOutcome(outcome.offset, outcome.timestamp, 0, outcome.is_duplicate)
-            part.end = self.sink.batch_offset + self.sink.builder.count
+            part.end = self.sink.records.next_offset()
             part.needs_commit |= outcome.needs_commit
         if outcome.refusal.error != ACK_OK:
             part.needs_confirmation |= outcome.needs_commit or outcome.refusal.error == ACK_INCORRECT_OFFSET

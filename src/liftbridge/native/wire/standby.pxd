@@ -3,7 +3,6 @@ cdef extern from "native/shared/no_ack.h" nogil:
         int64_t offset
         uint64_t hash
 
-    void mark_no_ack(uint8_t* record)
     uint64_t fields_hash(const uint8_t* p, const uint8_t* end)
     uint64_t record_hash(const uint8_t* record)
     uint64_t xxh64(const uint8_t* data, size_t length)

@@ -166,13 +166,13 @@ def run(data: bytes) -> None:
         last_timestamp=log.last_timestamp, max_message_bytes=MAX_MESSAGE,
         batch_max_messages=(1024, 1, 2)[options % 3], check_offsets=bool(options & 4),
     )  # fmt: skip
-    sink.readonly = bool(options & 8)
+    sink.checker.readonly = bool(options & 8)
     expected = Expected(first, bool(options & 4), bool(options & 8))
     wire = wire_of(script, expected)
     acks = receive(wire, cuts, log, sink)
     stored = read_from(log, first)
     assert sink.counts.messages_received == sink.counts.messages_refused + len(stored)
-    assert len(acks) + sink.acks_unsendable <= sink.counts.messages_received
+    assert len(acks) + sink.acks.unsendable <= sink.counts.messages_received
     for message in stored:
         assert (message.stream, message.timestamp) == ("orders", NOW)
     if expected.exact:
@@ -236,15 +236,15 @@ def receive(wire: bytes, cuts: bytes, log: Log, sink: PartitionSink) -> list[tup
                 assert step == b"PING"
                 continue
             parser.take_touched()
-            if sink.builder.count:
-                log.writer.append(sink.builder)
+            if sink.records.builder.count:
+                log.writer.append(sink.records.builder)
                 sink.appended(log.next_offset)
-            sent += sink.refusals()
+            sent += sink.acks.refusals()
             if step is None:
                 break
-    sent += sink.leader_acks.release(log.next_offset, NOW)
-    sent += sink.commit_acks.release(log.next_offset, NOW)
-    assert len(sink.leader_acks) == len(sink.commit_acks) == 0
+    sent += sink.acks.leader.release(log.next_offset, NOW)
+    sent += sink.acks.commit.release(log.next_offset, NOW)
+    assert len(sink.acks.leader) == len(sink.acks.commit) == 0
     return acks_of(sent)
 
 

@@ -71,13 +71,13 @@ def store(frame: bytes, *, commits: bool = True) -> bytes:
     with suppress(ValueError):
         count = leader.receiver.receive(frame, FrameWriter(results.append))
     leader.relay()
-    end = len(roundtrip.read_back(leader.sink.builder))
+    end = len(roundtrip.read_back(leader.sink.records.builder))
     if commits:
-        leader.sink.release(end, end, 1)
+        leader.sink.acks.release(end, end, 1)
     else:
         leader.appender.close()
     assert count in (None, len(results))
-    assert not leader.sink.acks_wait
+    assert not leader.sink.acks
     return b"".join(results)
 
 

@@ -182,14 +182,14 @@ def by_envelope(script: Script) -> list[Content]:
     payload = b"\xb9\x0e\x43\xb4\x00\x08\x00\x00" + data
     leader = Leader()
     leader.deliver(payload)
-    stored = read_back(leader.sink.builder)
+    stored = read_back(leader.sink.records.builder)
     message = decoded("Message", data)
     if message is None:
         assert stored == [(b"", payload, {})]
     elif not leader.sink.counts.messages_refused:
         assert stored == contents_of(message)
         if message.ackInbox == "inbox":
-            assert leader.sink.acks_wait == (message.ackPolicy in ingest.POLICIES)
+            assert bool(leader.sink.acks) == (message.ackPolicy in ingest.POLICIES)
     return stored
 
 
@@ -198,9 +198,9 @@ def by_plain_message(script: Script) -> list[Content]:
     subject, reply, name, header = (ingest.token(encoder.text()).replace(b":", b"") or b"s" for _ in range(4))
     value = b"plain" + encoder.text()
     leader = Leader()
-    leader.sink.json_name = b'"s"' * (script.number() % 2)
+    leader.sink.acks.json_name = b'"s"' * (script.number() % 2)
     leader.deliver(value, subject + b" 1 " + reply, b"NATS/1.0\r\n%b: %b\r\n\r\n" % (name, header))
-    stored = read_back(leader.sink.builder)
+    stored = read_back(leader.sink.records.builder)
     text = name.decode(errors="replace")
     if not leader.sink.counts.messages_refused and not name.lower().startswith(b"nats-"):
         assert stored == [(b"", value, user_headers([(text, header)] if text.encode() == name else []))]
@@ -216,7 +216,7 @@ def by_request(kind: str, script: Script, *, direct: bool, unary: bool = False) 
     request = decoded(kind, data)
     assert is_accepted == (request is not None)
     leader.relay()
-    stored = read_back(leader.sink.builder)
+    stored = read_back(leader.sink.records.builder)
     # Valid protobuf may still be refused. The targets `publish` and `batches` check that.
     expected = iter(contents_of(request) if is_accepted else ())
     assert all(each in expected for each in stored)

@@ -152,7 +152,7 @@ class LeaderRole(ReplicaRole):
         if not self.ended:
             self._log.deduplication.purge(metadata.purged)
             self.committer.complete_batch()  # it may be waiting for a commit that cannot happen
-        if not self.ended and self._sink.readonly != metadata.readonly:
+        if not self.ended and self._sink.checker.readonly != metadata.readonly:
             self.committer.append()
             if metadata.readonly:
                 self._intake.store_held_now()
@@ -160,8 +160,8 @@ class LeaderRole(ReplicaRole):
                 self._set_readonly()
 
     def _set_readonly(self) -> None:
-        self._sink.readonly = self._replica.metadata.readonly
-        self._sink.refusal = Reason.READONLY, READONLY
+        self._sink.checker.readonly = self._replica.metadata.readonly
+        self._sink.checker.refusal = Reason.READONLY, READONLY
 
     def complete_batch(self) -> None:
         """Append the batch that waits for more messages, if there is one."""
@@ -184,8 +184,8 @@ class LeaderRole(ReplicaRole):
         """Stop storing, and send negative acks for all unacknowledged and all future messages."""
         self._direct_path.copier.send_held()
         self.committer.end()
-        self._sink.readonly = True
-        self._sink.refusal = reason, cause
+        self._sink.checker.readonly = True
+        self._sink.checker.refusal = reason, cause
         self._intake.refuse_messages(reason, cause)
         self._refuse_waiting(cause)
         super().end()
@@ -233,7 +233,7 @@ class LeaderRole(ReplicaRole):
         """End the leadership at once. Unlike `stop` and `stop_for_successor`, it sends no negative acks."""
         super().end()
         self.committer.end()
-        self._sink.detach_deduplication()
+        self._sink.records.detach_deduplication()
         self._replica.services.paths.remove(
             self._replica.stream, self._replica.metadata.id, self._direct_path
         )
@@ -304,8 +304,8 @@ class LeaderRole(ReplicaRole):
 
     def refuse_batch(self, problem: PartitionHealthProblem) -> None:
         """Send negative acks for the batch in the sink."""
-        self._sink.refusal = Reason.UNKNOWN, str(problem)
-        has_no_ack = self._sink.batch_has_no_ack
+        self._sink.checker.refusal = Reason.UNKNOWN, str(problem)
+        has_no_ack = self._sink.records.has_no_ack
         self._discard_batch()
         self._replica.send_refusals(self._sink)
         if has_no_ack:
@@ -398,7 +398,7 @@ class LeaderRole(ReplicaRole):
     @property
     def stores_messages(self) -> bool:
         """Whether new messages are stored now, and not refused or held for the next leader."""
-        return self._intake.state is IntakeState.STORING and not (self.ended or self._sink.readonly)
+        return self._intake.state is IntakeState.STORING and not (self.ended or self._sink.checker.readonly)
 
     def append_received(self) -> None:
         """Append the messages that have arrived, so that `restore` can follow in the same step."""
@@ -431,7 +431,7 @@ class LeaderRole(ReplicaRole):
 
     def _commit_appended(self) -> None:
         """Commit the appended records, and make the sink continue numbering messages after them."""
-        self._sink.skip_to(self._log.next_offset)
+        self._sink.records.skip_to(self._log.next_offset)
         self.commit_stored()
 
     # -- committing --------------------------------------------------------------------------------------
@@ -456,14 +456,14 @@ class LeaderRole(ReplicaRole):
         """
         sink = self._sink
         self._replica.send_refusals(sink)
-        before = sink.refusal
-        sink.refusal = (Reason.OUTCOME_UNKNOWN, cause)
+        before = sink.checker.refusal
+        sink.checker.refusal = (Reason.OUTCOME_UNKNOWN, cause)
         refuse()
-        sink.refusal = before
-        if refusals := sink.refusals():
+        sink.checker.refusal = before
+        if refusals := sink.acks.refusals():
             self._replica.services.acks.enqueue(refusals)
 
     @property
     def acks_wait(self) -> bool:
         """Whether any received messages have not been acked yet."""
-        return self._sink.acks_wait
+        return bool(self._sink.acks)

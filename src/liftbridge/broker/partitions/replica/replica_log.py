@@ -494,7 +494,7 @@ class ReplicaLog(ReplicaLogBase):
         )
         predecessor = services.paths.deleted_ids.get(self.stream.name)
         if predecessor is not None and predecessor != self.stream.stream_id.bytes:
-            sink.skip_predecessor(predecessor)
+            sink.classifier.skip_predecessor(predecessor)
         self.configure_sink(sink)
         return sink
 
@@ -502,9 +502,9 @@ class ReplicaLog(ReplicaLogBase):
         """Apply the settings that can change while a sink is in use."""
         stream = self.stream
         options = self.settings.log
-        sink.check_offsets = self.settings.check_offsets
-        sink.commits_before_acks = stream.settings.is_replicated
-        sink.json_name = json.dumps(stream.name).encode() if self.settings.nats_acks else b""
+        sink.checker.check_offsets = self.settings.check_offsets
+        sink.acks.commits_before_acks = stream.settings.is_replicated
+        sink.acks.json_name = json.dumps(stream.name).encode() if self.settings.nats_acks else b""
         sink.set_keyed(
             None if self._log is None else self._log.keys,
             partition=self.metadata.id,
@@ -520,7 +520,7 @@ class ReplicaLog(ReplicaLogBase):
 
         A leader that may have been deposed stays silent, so that publishers get the ack of its successor.
         """
-        refusals = sink.refusals()
+        refusals = sink.acks.refusals()
         if not refusals or (self.metadata.readonly and self._is_stored_by_another_stream()):
             return
         self.confirm(lambda is_leader: self.services.acks.enqueue(refusals) if is_leader else None)

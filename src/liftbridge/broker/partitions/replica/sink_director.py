@@ -63,7 +63,7 @@ class SinkDirector:
         """Replace the sink, and disconnect the previous one from the standby and the intake."""
         if self.sink is not None:
             self.sink.standby = None
-            self.sink.on_no_ack = None
+            self.sink.records.on_no_ack = None
         self.sink = sink
 
     def configure(self, *, bypass: bool = False, as_records: bool = False) -> None:
@@ -85,19 +85,19 @@ class SinkDirector:
             standby.buffer.mode = StandbyMode.STANDBY_RECORD if as_records else mode
             sink.standby = standby.buffer if standby.buffer.size or mode != StandbyMode.STANDBY_LEAD else None
         needs_callback = state in LEADING and not (standby is not None and standby.must_announce)
-        sink.on_no_ack = self._intake.announce_no_ack if needs_callback else None
+        sink.records.on_no_ack = self._intake.announce_no_ack if needs_callback else None
 
     # -- refusing ----------------------------------------------------------------------------------------
 
     def refuse_all(self, reason: Reason, cause: str) -> None:
         if self.sink is not None:
-            self.sink.readonly = True
-            self.sink.refusal = reason, cause
+            self.sink.checker.readonly = True
+            self.sink.checker.refusal = reason, cause
 
     def explain_write_problem(self, problem: str) -> None:
         """Set the text for the messages that `BLOCKED` refuses, unless the sink refuses all anyway."""
-        if self.sink is not None and not self.sink.readonly:
-            self.sink.refusal = Reason.UNKNOWN, problem
+        if self.sink is not None and not self.sink.checker.readonly:
+            self.sink.checker.refusal = Reason.UNKNOWN, problem
 
     # -- queueing ----------------------------------------------------------------------------------------
 

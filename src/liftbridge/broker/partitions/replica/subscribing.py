@@ -33,15 +33,16 @@ def adjust(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> None:
     subjects = stream.partition_subjects(number)
     answering = replica.services.answering
     replica.configure_sink(sink)
-    sink.shares_envelope_acks, sink.shares_json_acks = answering.shared_acks(stream, number)
-    if sink.json_name:
-        sink.is_answered_by = partial(answering.is_answered_by, stream.group)
+    classifier = sink.classifier
+    classifier.shares_envelope_acks, classifier.shares_json_acks = answering.shared_acks(stream, number)
+    if sink.acks.json_name:
+        classifier.is_answered_by = partial(answering.is_answered_by, stream.group)
     if (route := plain_route(settings.namespace, stream)) is not None:
-        sink.receive_privately(private_prefix(route, number), route.mark)
+        classifier.receive_privately(private_prefix(route, number), route.mark)
         subjects += (private_subject(route, number),)
     # The sink's exclusion is never removed, because messages for an old subject may still be in flight.
     if settings.excluded_subjects:
-        sink.skip_subjects(settings.excluded_subjects.encode())
+        classifier.skip_subjects(settings.excluded_subjects.encode())
     subscriptions.set_subjects(subjects)
 
 

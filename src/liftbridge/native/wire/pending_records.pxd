@@ -1,0 +1,31 @@
+cdef class PendingRecords:
+    cdef readonly BatchBuilder builder
+    cdef DeduplicationState deduplication
+    cdef ReceiveCounters counts
+    cdef int64_t first_offset  # of the batch
+    cdef int64_t last_timestamp
+    cdef uint32_t max_messages
+    cdef bint keyed
+    cdef readonly bint has_no_ack  # whether the batch has a no-ack message (standby.pxi)
+    cdef public object on_no_ack  # is called once, for the next no-ack message that is added
+
+    cdef inline int64_t next_offset(self) noexcept nogil
+    cdef inline bint is_full(self) noexcept nogil
+    cdef inline void place(self, IncomingMessage* message) noexcept nogil
+    cdef inline size_t id_key_length(self, const IncomingMessage* message) noexcept nogil
+    cdef inline int64_t find_original(self, const IncomingMessage* message, const ByteBuffer* headers) noexcept nogil
+    cdef inline int add(self, IncomingMessage* message, ByteBuffer* headers) except -1 nogil
+    cdef inline void pass_number(self, const IncomingMessage* message) noexcept nogil
+    cdef int appended(self, int64_t next_offset) except -1
+    cdef int discard(self) except -1
+
+    # Internal to this part:
+    cdef inline int64_t find_id(
+        self, const IncomingMessage* message, const ByteBuffer* headers, size_t key_length,
+    ) noexcept nogil
+    cdef int add_earlier_events(self, IncomingMessage* message, ByteBuffer* headers) except -1 nogil
+    cdef inline int add_record(
+        self, IncomingMessage* message, const ByteBuffer* headers, uint64_t producer, uint64_t place,
+    ) except -1 nogil
+    cdef int add_id(self, IncomingMessage* message, const ByteBuffer* headers) except -1 nogil
+    cdef inline int mark_as_no_ack(self, size_t start) except -1 nogil
