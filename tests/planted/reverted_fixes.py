@@ -81,21 +81,21 @@ REVERTED_FIXES = (
         "damaged-log-deleted-with-stale-metadata",
         [Edit("broker/partitions/lifecycle.py", "await self._wait_current()", "pass")],
     ),
-    # A server that is not fit stops serving.
+    # A server that is stuck, impaired or cut off stops serving.
     Bug(
         "stuck-disk-keeps-serving", [Edit(_FITNESS, "seconds >= self._cluster.timeouts.stuck_disk", "False")]
     ),
     Bug("slow-disk-counts-as-stuck", [Edit("util/sync_progress.py", "progress.record()", "pass")]),
     Bug(
         "leader-without-nats-keeps-leading",
-        [Edit("broker/cluster/verdicts.py", "if not own.has_nats:", "if False:")],
+        [Edit("core/metadata/health.py", "if not own.has_nats:", "if False:")],
     ),
     Bug(
         "cut-off-server-keeps-subscriptions",
         [
             Edit(
                 "broker/partitions/leadership/cut_off.py",
-                "if not (is_unfit or unlinked or has_marked):",
+                "if not (is_behind or unlinked or has_marked):",
                 "if True:",
             )
         ],

@@ -95,7 +95,7 @@ class BaseServerService:
         """A description of what the service is waiting for; empty if it is not waiting."""
         return ""
 
-    def unfitness(self) -> Iterable[ServerProblem]:
+    def unreadiness(self) -> Iterable[ServerProblem]:
         """Return why clients should use another server. Only `cluster/health/monitor.py` overrides this."""
         return ()
 
@@ -156,11 +156,11 @@ class ServiceRegistry:
         if not self.serving:
             waiting = self._waiting()
             return ["the server is starting" if waiting is None else waiting.wait]
-        return [problem.reason for service in self for problem in service.unfitness()]
+        return [problem.reason for service in self for problem in service.unreadiness()]
 
     def problems(self) -> list[ServerProblem]:
         """Return the problems of the whole server. A server with problems may still serve clients."""
-        return [problem for service in self for problem in service.unfitness()] + self.lesser_problems()
+        return [problem for service in self for problem in service.unreadiness()] + self.lesser_problems()
 
     def lesser_problems(self) -> list[ServerProblem]:
         """Return the problems that do not make the server unready."""

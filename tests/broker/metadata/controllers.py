@@ -23,6 +23,7 @@ from liftbridge.core.metadata.broker_operations import (
     ShutdownKind,
     UnfenceBrokerOperation,
 )
+from liftbridge.core.metadata.health import ServerHealth
 from liftbridge.core.raft import (
     EntryKind,
     RaftLogEntry,
@@ -82,7 +83,7 @@ class Controllers:
         record = RegisterBrokerOperation(
             f"node{name}", uuid.UUID(int=incarnation), node_id=node, ended=ShutdownKind.CLEAN, **changes
         )
-        registration = BrokerRegistrationTask(controller, record, lambda: False)
+        registration = BrokerRegistrationTask(controller, record, ServerHealth())
         scope = self._scopes[name]
         membership = RaftMembershipManager(controller.consensus, controller.state, 0)
         for role in (registration, membership):

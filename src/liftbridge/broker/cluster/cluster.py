@@ -38,7 +38,6 @@ from liftbridge.broker.cluster.safeguards.level_survey import LevelSurvey
 from liftbridge.broker.cluster.safeguards.lost_replicas import finish_loss_report, lost_replicas
 from liftbridge.broker.cluster.safeguards.namespace_conflicts import NamespaceConflictDetector
 from liftbridge.broker.cluster.safeguards.revision_exchange import REVISION, DataDirRevisionBroadcaster
-from liftbridge.broker.cluster.session_state import SessionEvent
 from liftbridge.broker.cluster.startup import ClusterStartup
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.connections.service import ConnectionService
@@ -53,6 +52,7 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
+from liftbridge.core.metadata.health import ServerHealth
 from liftbridge.core.metadata.recovery import recoveries_of, replaces
 from liftbridge.core.raft import RaftMessageBase
 from liftbridge.core.replication.lease import PartitionLeaderLease
@@ -71,6 +71,7 @@ class ClusterMember:
     Attributes:
         peers: the connections to other servers. Their gRPC service must be available during startup.
         requests: sends requests to servers. Other services register their handlers with it.
+        health: what this server has observed of itself, and the duties that follow.
         lease: how long this broker may lead partitions without confirmation from the controller.
         timeouts: the timeouts derived from the session timeout.
         refill: why the local replicas may have been incomplete at startup. Empty if they were complete.
@@ -84,6 +85,7 @@ class ClusterMember:
         connections = services[ConnectionService]
         self._addresses = connections.addresses
         self._incarnation = uuid.uuid4()
+        self.health = ServerHealth()
         self.refill = ""
         self.internal_factors = replication_factors(config)
         self._controller: MetadataController | None = None
@@ -245,7 +247,6 @@ class ClusterMember:
         partitions: LocalPartitionCallbacks,
         *,
         power_lost: bool,
-        unfit: bool,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Run as a cluster member until cancelled. Reports `started` once other servers can connect.
@@ -253,26 +254,22 @@ class ClusterMember:
         Arguments:
             partitions: the callbacks that inspect and move this broker's partitions.
             power_lost: whether the machine may have lost power or rebooted since the last run.
-            unfit: whether it is already known that this server cannot store messages.
         """
         controller = self.controller
         await self._refuse_conflicts()
         record = await self._build_registration(partitions.positions, power_lost=power_lost)
-        registration = self._registration = BrokerRegistrationTask(
-            controller, record, lambda: not self.sessions.state.is_fit
-        )
+        registration = self._registration = BrokerRegistrationTask(controller, record, self.health)
         self.removal.watch(controller, registration)
         sessions = self._sessions = BrokerSessionManager(
             controller,
             registration,
             self.peers,
             self.lease,
+            self.health,
             partitions,
             timeouts=self.timeouts,
             rebalance_leaders=self._config.clustering.leader_rebalance_enabled,
         )
-        if unfit:
-            sessions.transition(SessionEvent.DECLINE_LEADERSHIPS)
         max_voters = self._config.clustering.raft_max_quorum_size
         membership = RaftMembershipManager(controller.consensus, controller.state, max_voters)
         self.requests.serve(PROPOSE, controller.answer_propose)

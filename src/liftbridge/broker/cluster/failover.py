@@ -35,8 +35,6 @@ import trio
 
 from liftbridge.broker.cluster.health.monitor import POLL_INTERVAL, HealthService
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.cluster.session_state import SessionEvent
-from liftbridge.broker.cluster.verdicts import GRACE_POLLS, Condition, judge
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.metadata.forwarding import PROPOSE
 from liftbridge.broker.periodic import next_check
@@ -45,6 +43,7 @@ from liftbridge.broker.requests import NOTHING, TEXT, Codec, NoResponse, PeerReq
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.broker_operations import Impairment
 from liftbridge.core.metadata.handovers import successors
+from liftbridge.core.metadata.health import GRACE_POLLS, Condition, HealthEvent, HealthState, Verdict, judge
 from liftbridge.core.metadata.replica_operations import LeaderChange
 from liftbridge.proto.internal_pb2 import ServerCondition
 from liftbridge.protocol.feature_levels import FeatureLevel
@@ -75,6 +74,8 @@ class FailoverService(BaseServerService):
         self._controller = services[ClusterService].controller
         self._proof = CoalescedCall(self._fitness.prove)
         self.is_impaired = Wakeup()
+        self._health = self._cluster.health
+        self._verdict = Verdict()
         self._stuck_polls = 0
         self._fit_polls = GRACE_POLLS + 1  # since it was last stuck or unable to store messages
         self._cluster.requests.serve(PROVE_FITNESS, self._prove_fitness)
@@ -108,41 +109,42 @@ class FailoverService(BaseServerService):
         stuck = fitness.stuck
         self._stuck_polls = self._stuck_polls + 1 if stuck else 0
         self._fit_polls = 0 if stuck or fitness.cannot_store else self._fit_polls + 1
-        if not self._fit_polls and (not sessions.state.is_fit or fitness.cut_off is not None):
+        if not self._fit_polls and (HealthState.UNFIT in self._health.states or fitness.cut_off is not None):
             # Publishers should get an error and try another server, rather than wait for this one's NATS.
             self._services[ConnectionService].publishes.close_if_silent()
         if stuck is None:
-            sessions.transition(SessionEvent.RESUME_HEARTBEATS)
+            sessions.transition(HealthEvent.COME_UNSTUCK)
             await self._check_impairment()
         elif self._controller.failure:
             if not self._controller.consensus.alone:
                 await self._stop_heartbeats(stuck)
         elif self._stuck_polls >= GRACE_POLLS and (
-            sessions.state.sends_heartbeats or self._controller.consensus.core.is_leader
+            self._health.duties.sends_heartbeats or self._controller.consensus.core.is_leader
         ):
             await self._give_up_session(stuck)
 
     # -- impairments
 
     async def _check_impairment(self) -> None:
-        verdict = self._fitness.verdict
+        verdict = self._verdict
         finding = await self._judge()
         # On a slow network, each comparison takes the time of several polls.
         delay = min(self._fitness.round_trip, CONDITION_TIMEOUT) if finding is Impairment.SLOW_NETWORK else 0
         due = verdict.observe(finding, 1 + int(delay / POLL_INTERVAL))
         if due is not verdict.impairment and (not due or await self._replacements(due)):
             verdict.accept(due)
+            self._health.impairment = due
+            self._cluster.registration.update_soon()
             self._log_verdict()
         cluster = self._cluster
         impairment = verdict.impairment
         if impairment:
-            cluster.sessions.transition(SessionEvent.DECLINE_LEADERSHIPS)
+            cluster.sessions.transition(HealthEvent.BECOME_UNFIT)
         elif self._fit_polls > GRACE_POLLS:
-            cluster.sessions.transition(SessionEvent.ACCEPT_LEADERSHIPS)
-        cluster.registration.set_impairment(impairment)
+            cluster.sessions.transition(HealthEvent.RECOVER)
         if impairment:
             self.is_impaired.set()
-        if impairment > Impairment.NO_NATS and self._controller.consensus.core.is_leader:
+        if not self._health.duties.may_control and self._controller.consensus.core.is_leader:
             # On a slow disk, the other changes would have to wait until the new term is stored. A slow
             # network can delay the transfers for long, and the leases of all servers with them.
             is_transferring = (
@@ -155,7 +157,7 @@ class FailoverService(BaseServerService):
         """Return the transfers that the impairment of this server calls for."""
         state = self._controller.state
         own = self._controller.broker
-        if not (impairment := self._fitness.verdict.impairment):
+        if not (impairment := self._health.impairment):
             return []
         changes = successors(state, own, self._cluster.requests.linked().__contains__, impairment)
         if changes and not state.in_effect(FeatureLevel.IMPAIRED_TRANSFER):
@@ -198,15 +200,15 @@ class FailoverService(BaseServerService):
                 for broker in self._serving_others():
                     nursery.start_soon(ask, broker)
         if silent and not others:
-            return fitness.verdict.impairment  # a network that has become even slower is no recovery
+            return self._health.impairment  # a network that has become even slower is no recovery
         fitness.round_trip = min(round_trips)
-        finding = judge(fitness.own_condition(), others, fitness.verdict.impairment)
+        finding = judge(fitness.own_condition(), others, self._health.impairment)
         is_supported = self._controller.state.in_effect(FeatureLevel.IMPAIRMENTS) or not finding.is_slowness
         return finding if is_supported else Impairment.NONE
 
     def _log_verdict(self) -> None:
         fitness = self._fitness
-        if not fitness.verdict.impairment:
+        if not self._health.impairment:
             logger.info("this server takes its share of the work again")
         elif problem := next(iter(fitness.cannot_store), None) or fitness.slowness():
             logger.warning("failing over to other servers: %s", problem)
@@ -221,10 +223,10 @@ class FailoverService(BaseServerService):
 
     async def _stop_heartbeats(self, problem: ServerProblem) -> None:
         sessions = self._cluster.sessions
-        if not sessions.state.sends_heartbeats:
+        if not self._health.duties.sends_heartbeats:
             return
         logger.warning("leaving the work of this server to the others: %s", problem.reason)
-        sessions.transition(SessionEvent.HAND_OVER)
+        sessions.transition(HealthEvent.HAND_OVER)
         await sessions.hand_over_all()
         if self._fitness.stuck is None:
             return
@@ -233,7 +235,7 @@ class FailoverService(BaseServerService):
             # operation needs no such epoch, and servers that are not the controller refuse it.
             requests = self._cluster.requests
             await requests.ask_all(requests.linked(), PROPOSE, withdrawal.encode(), CONDITION_TIMEOUT)
-        sessions.transition(SessionEvent.STOP_HEARTBEATS)
+        sessions.transition(HealthEvent.RESIGN)
 
     # -- the role of the controller
 

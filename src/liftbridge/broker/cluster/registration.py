@@ -20,7 +20,6 @@ directory or replaced metadata.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from dataclasses import replace
 
 import trio
@@ -28,6 +27,7 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.broker_operations import Impairment, RegisterBrokerOperation, ShutdownKind
+from liftbridge.core.metadata.health import HealthState, ServerHealth
 from liftbridge.core.metadata.impairments import can_leave_an_isr, could_be_replaced
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -44,25 +44,23 @@ POLL_INTERVAL = 0.5
 
 
 class BrokerRegistrationTask:
-    """Registers this broker with `record`, and with the fitness that `is_unfit` returns. Call `run`.
+    """Registers this broker with `record`, and with the fitness and the impairment in `health`. Call `run`.
 
     Attributes:
         refusal_reason: why this broker can never register, and the remedy. Empty while that is not known.
         wait_reason: why it is not registered yet. Empty when it is.
-        impairment: that of this broker, which its record may not show yet; read only.
     """
 
     def __init__(
         self,
         controller: MetadataController,
         record: RegisterBrokerOperation,
-        is_unfit: Callable[[], bool],
+        health: ServerHealth,
     ) -> None:
         self._controller = controller
         self._record = record
-        self._is_unfit = is_unfit
+        self._health = health
         self.refusal_reason = self.wait_reason = ""
-        self.impairment = Impairment.NONE
         self._changed = Wakeup()
         self._checked_index = 0  # up to which this broker is known to have no ISR to leave
 
@@ -75,23 +73,25 @@ class BrokerRegistrationTask:
             return None
         return record.epoch if state.in_effect(FeatureLevel.MINIMUM) else None
 
-    def set_impairment(self, impairment: Impairment) -> None:
-        if impairment is not self.impairment:
-            self.impairment = impairment
-            self._changed.set()
+    def update_soon(self) -> None:
+        """Compare the record with this broker's health now, instead of at the next poll."""
+        self._changed.set()
+
+    def _is_unfit(self) -> bool:
+        return HealthState.UNFIT in self._health.states
 
     def _stated_impairment(self) -> Impairment:
         """Return the impairment that the record should have."""
         state = self._controller.state
-        if not (self.impairment and state.in_effect(FeatureLevel.IMPAIRMENTS)):
+        if not (self._health.impairment and state.in_effect(FeatureLevel.IMPAIRMENTS)):
             return Impairment.NONE
         if state.in_effect(FeatureLevel.IMPAIRED_TRANSFER):
-            return self.impairment
+            return self._health.impairment
         # A broker that is known to be unfit gets no leadership while this registration is on its way.
         record = state.brokers.get(self._record.broker)
         if record is None or not record.unfit or could_be_replaced(record.id, state.streams.values()):
             return Impairment.NONE
-        return self.impairment
+        return self._health.impairment
 
     def is_impairment_pending(self) -> bool:
         """Whether the record has another impairment than it should, or this broker could leave more ISRs."""

@@ -22,6 +22,7 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
+from liftbridge.core.metadata.health import HealthEvent
 from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
@@ -73,8 +74,9 @@ class ClusterService(BaseServerService):
 
     async def join(self, partitions: LocalPartitionCallbacks, storage: StorageService) -> None:
         """Start participating in the cluster. Returns when the other servers can connect to this one."""
-        run = partial(self.cluster.run, partitions, power_lost=storage.power_lost, unfit=storage.space.low)
-        await self.tasks.start(run)
+        if storage.space.low:
+            self.cluster.health.transition(HealthEvent.BECOME_UNFIT)
+        await self.tasks.start(partial(self.cluster.run, partitions, power_lost=storage.power_lost))
         self.tasks.start_soon(self.nats_paths.run)
         self.tasks.start_soon(retrying, "nats", self._spreader.run)
         self.tasks.start_soon(self._run_upgrade)

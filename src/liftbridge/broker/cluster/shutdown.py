@@ -18,7 +18,7 @@ import trio
 
 from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.cluster.members.membership_rules import controller_candidates
-from liftbridge.broker.cluster.session_state import SessionEvent
+from liftbridge.core.metadata.health import HealthEvent
 from liftbridge.core.metadata.model import StreamRecord
 
 # How long it waits for followers that are still copying acked messages. Supervisors allow 60 s for a stop.
@@ -43,7 +43,7 @@ async def transfer_leaderships(
     controller = cluster.controller
     if not cluster.other_live_brokers() or cluster.removal.reason:
         return
-    cluster.sessions.transition(SessionEvent.BEGIN_TRANSFERS)
+    cluster.sessions.transition(HealthEvent.STOP)
     handover_deadline = trio.current_time() + HANDOVER_TIMEOUT
     with trio.move_on_at(handover_deadline):
         await cluster.sessions.hand_over_all()
@@ -60,7 +60,7 @@ async def transfer_leaderships(
         if partition.leader == controller.broker
     ]
     with trio.move_on_after(TRANSFER_TIMEOUT):
-        cluster.sessions.transition(SessionEvent.LEAVE)
+        cluster.sessions.transition(HealthEvent.LEAVE)
         await cluster.sessions.wait_left()
         async with trio.open_nursery() as nursery:
             for stream_id in dict.fromkeys(stream_id for stream_id, _ in remaining):

@@ -170,7 +170,7 @@ class LaneSupervisor(LaneSupervisorBase):
         if problem is None or len(replica.metadata.isr) < 2:
             return ""
         is_undecided = 0 <= time.time_ns() - problem.since_ns < VERDICT_NS
-        impairment = self._cluster.registration.impairment
+        impairment = self._cluster.health.impairment
         successors = better_leaders(
             replica.metadata, impairment, replica.stream.guarantees, self._state.registry
         )

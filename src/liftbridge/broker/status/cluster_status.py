@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from liftbridge.broker.cluster.health.released_names import status_state
 from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import metadata_problem
@@ -93,7 +94,7 @@ async def describe_cluster(
             addresses=broker.addresses,
             rack=broker.zone,
             machine=broker.machine,
-            state=_state_of(broker),
+            state=status_state(broker.health),
             epoch=broker.epoch,
             replicas=held[broker.id],
             leaders=led[broker.id],
@@ -153,14 +154,6 @@ def _describe_risks(
 def _version_of(broker: RegisteredBroker, health: cluster_pb2.BrokerHealth | None) -> str:
     """Return the version that a broker reports, or else the one that its feature level implies."""
     return first_release_with(broker.feature_level) if health is None else health.version
-
-
-def _state_of(broker: RegisteredBroker) -> cluster_pb2.BrokerState:
-    if broker.removing:
-        return cluster_pb2.REMOVING
-    if not broker.alive:
-        return cluster_pb2.FENCED
-    return cluster_pb2.ACTIVE if broker.serves else cluster_pb2.DRAINING
 
 
 def _describe_problems(

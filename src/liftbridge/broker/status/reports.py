@@ -27,11 +27,7 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.requests import NOTHING, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.broker.stream_info.problems import (
-    MAX_LISTED,
-    blocked_elections,
-    partition_problem,
-)
+from liftbridge.broker.stream_info.problems import MAX_LISTED, blocked_elections, partition_problem
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.proto import cluster_pb2
 

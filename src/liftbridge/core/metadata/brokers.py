@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from types import MappingProxyType
 
@@ -35,6 +35,7 @@ from liftbridge.core.metadata.broker_operations import (
     decode_ended,
     decode_impairment,
 )
+from liftbridge.core.metadata.health import Duties, Fitness, ServerHealth, ShutdownPhase
 from liftbridge.core.metadata.operation_format import OperationError, decode_uuid
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
@@ -44,9 +45,11 @@ REMOVED_KEPT = 1024
 
 
 class BrokerState(Enum):
-    FENCED = 1  # the broker has just started or sends no heartbeats, and may not lead or join an ISR
+    """The stored state of a broker's session. `health.py` says what the broker may do in each."""
+
+    FENCED = 1  # the broker is down: it has just started or sends no heartbeats
     ACTIVE = 2
-    DRAINING = 3  # the broker is about to stop, and leads a partition only if no other replica can
+    DRAINING = 3  # the broker is leaving, and leads a partition only if no other replica can
     REMOVED = 4  # the broker was removed from the cluster permanently
 
 
@@ -58,6 +61,7 @@ class RegisteredBroker:
         epoch: the broker epoch, which is the index of its registration.
         drained: whether an operator has drained it, so that it should lead nothing and get no new partitions.
         removing: whether an operator is removing it, which implies draining.
+        duties: those that follow from `health`.
     """
 
     id: str
@@ -74,11 +78,29 @@ class RegisteredBroker:
     machine: str = ""
     unfit: bool = False
     impairment: Impairment = Impairment.NONE
+    duties: Duties = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        # Elections and placement read the duties for every partition, so they are looked up only once.
+        object.__setattr__(self, "duties", self.health.duties)
+
+    @property
+    def health(self) -> ServerHealth:
+        """The health of the broker, as far as the metadata shows it."""
+        return ServerHealth(
+            is_removed=self.state is BrokerState.REMOVED,
+            is_removing=self.removing,
+            is_fenced=self.state is BrokerState.FENCED,
+            is_drained=self.drained,
+            shutdown=ShutdownPhase.LEAVING if self.state is BrokerState.DRAINING else ShutdownPhase.RUNNING,
+            fitness=Fitness.UNFIT if self.unfit else Fitness.FIT,
+            impairment=self.impairment,
+        )
 
     @property
     def serves(self) -> bool:
         """Whether the broker may get new partitions: it is active, and neither drained nor being removed."""
-        return self.state is BrokerState.ACTIVE and not self.marked
+        return self.duties.gets_replicas
 
     @property
     def marked(self) -> bool:
@@ -88,7 +110,7 @@ class RegisteredBroker:
     @property
     def alive(self) -> bool:
         """Whether the broker is unfenced, so that it may be in an ISR and lead if necessary."""
-        return self.state in (BrokerState.ACTIVE, BrokerState.DRAINING)
+        return self.duties.may_lead
 
 
 class BrokerRegistry:

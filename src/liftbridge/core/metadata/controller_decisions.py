@@ -28,7 +28,7 @@ The decisions:
 - Partitions move away from brokers that an operator has marked, and from replicas that are about to be
   removed, if another replica can lead.
 - Preferred leaders take over again, a few at a time, after they have been available for a while. A broker
-  that was stalled or not fit waits longer, so that a recurring fault does not move them back and forth.
+  that was stalled or unfit waits longer, so that a recurring fault does not move them back and forth.
 - A consumer group gets a new coordinator if the old one is gone, drained or impaired.
 
 Invariants:
@@ -204,7 +204,7 @@ class ControllerDecisionMaker:
         """Record a broker's heartbeat, and return the response.
 
         `leaving` means that the broker is stopping and gives up its leaderships. `yielding` means that it
-        is transferring them itself, because it will stop or is not fit, so it must get no new ones.
+        is transferring them itself, because it is stopping or unfit, so it must get no new ones.
         """
         record = self._state.brokers.get(broker)
         if record is None:
@@ -430,20 +430,20 @@ class ControllerDecisionMaker:
     def _suggested_leaders(self, broker: str, now: float) -> SuggestedLeaders:
         """Suggest new leaders for a broker's partitions, avoiding unresponsive and stopping brokers."""
         records = self._state.brokers
-        unfit = {
+        avoided = {
             broker
             for broker in records
             if self._state.registry.alive(broker) and not self._accepts_leadership(broker, now)
         }
-        unfit.discard(broker)
-        if not unfit:
+        avoided.discard(broker)
+        if not avoided:
             return ()
         leader_counts = self._leader_counts()
         ranker = LeaderCandidateRanker(self._state.registry, leader_counts)
         suggested: list[tuple[uuid.UUID, int, str]] = []
         for stream, partition in self._partitions():
-            if partition.leader == broker and unfit.intersection(partition.isr):
-                fit = [replica for replica in partition.isr if replica != broker and replica not in unfit]
+            if partition.leader == broker and avoided.intersection(partition.isr):
+                fit = [replica for replica in partition.isr if replica != broker and replica not in avoided]
                 best = ranker.best(partition, fit)
                 if best:
                     leader_counts[best] += 1
@@ -676,11 +676,11 @@ class ControllerDecisionMaker:
         """Replace group coordinators that are dead or impaired, or that are being drained or removed."""
         brokers = self._state.brokers
         staying = [broker for broker in brokers if self._accepts_leadership(broker, now)]
-        serving = [broker for broker in staying if brokers[broker].serves and not brokers[broker].impairment]
+        serving = [broker for broker in staying if brokers[broker].duties.coordinates_groups]
         gone = {
             broker.id
             for broker in brokers.values()
-            if not broker.alive or (serving and (broker.marked or broker.impairment))
+            if not broker.alive or (serving and not broker.duties.coordinates_groups)
         }
         orphans = [group for group in self._state.groups.values() if group.coordinator in gone]
         self._group_proposals = {

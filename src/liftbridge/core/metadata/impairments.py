@@ -1,6 +1,6 @@
 """What an impaired broker gives up in each of its partitions.
 
-A broker decides itself that it is impaired (`broker/cluster/verdicts.py`), and states that in its
+A broker decides itself that it is impaired (`judge` in `health.py`), and states that in its
 registration, which takes it out of the ISRs of the partitions that it follows. It transfers its leaderships
 itself, because only it knows what it has acked, and leaves each of those ISRs with the transfer.
 
@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from liftbridge.core.metadata.broker_operations import Impairment
-from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
+from liftbridge.core.metadata.brokers import BrokerRegistry
 from liftbridge.core.metadata.elections import (
     LeaderCandidateRanker,
     ReplicaDataLoss,
@@ -142,5 +142,5 @@ def _active_others(broker: str, partition: PartitionRecord, brokers: BrokerRegis
     return [
         replica
         for replica in partition.isr
-        if replica != broker and replica in records and records[replica].state is BrokerState.ACTIVE
+        if replica != broker and replica in records and records[replica].duties.may_join_isr
     ]

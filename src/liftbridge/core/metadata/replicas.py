@@ -248,7 +248,7 @@ class PartitionChangeSet:
                 return partition
             successor = ranker.best(partition, [replica for replica in partition.isr if replica != broker])
             record = self._brokers.by_id.get(successor)
-            if record is None or record.state is not BrokerState.ACTIVE:
+            if record is None or not record.duties.may_join_isr:
                 return partition
             return set_leader(partition, successor, self._index, guarantees)
         loss = ReplicaDataLoss.ANYTHING if lost else ReplicaDataLoss.NONE

@@ -3,4 +3,5 @@
 - `monitor.py` observes this server's disk, NATS and lease, and reports whether it is ready.
 - `sessions.py` exchanges heartbeats with the controller, which fences brokers that are silent.
 - `down_servers.py`, `clock_skew.py` and `nats_paths.py` report what this server sees of the others.
+- `released_names.py` translates states and impairments for the status and the metrics.
 """

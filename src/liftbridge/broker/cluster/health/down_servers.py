@@ -19,7 +19,7 @@ import trio
 from liftbridge.broker.cluster.health.clock_skew import ClockSkewMonitor
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
-from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.health import HealthState
 
 POLL_INTERVAL = 1.0
 # A fenced server is reported as down after this many polls, because a starting server is briefly fenced too.
@@ -65,7 +65,7 @@ class PeerWatchService(BaseServerService):
                 self._active_epochs[name] = broker.epoch
                 if polls >= DOWN_POLLS:
                     logger.info("server %s is back", name)
-            elif broker.state is BrokerState.FENCED and name != self._controller.broker:
+            elif HealthState.DOWN in broker.health.states and name != self._controller.broker:
                 starting = (
                     name in self._cluster.peers.linked and self._active_epochs.get(name) != broker.epoch
                 )

@@ -1,17 +1,10 @@
-"""Observes whether this server is fit to serve: its lease, its disk, its metadata journal and NATS.
+"""Observes this server: its lease, its disk, its metadata journal and its connections to NATS.
 
-| state | cause | consequence | ready |
-|---|---|---|---|
-| `cut_off` | no controller renews the lease | it sends clients away (`partitions/service.py`) | no |
-| `stuck` | a sync does not finish, or the journal has failed | it gets itself fenced (`failover.py`) | no |
-| `cannot_store` | NATS is lost, or the disk takes no messages | it may be impaired | unless impaired |
-| slow | its disk or network is much slower than those of the others | it is impaired | yes |
-
-A server is impaired only if others do better (`verdicts.py`). If all disks are full, all servers therefore
-stay ready, so that a balancer still admits readers, and the operator who frees space.
+The observations go into `ClusterMember.health`, and `core/metadata/health.py` decides what follows from them.
+`cluster/failover.py` compares them with those of the other servers, and gives up this server's work.
 
 Invariants:
-- While the server is serving, `/readyz` and gRPC health follow from `unfitness` alone.
+- While the server is serving, `/readyz` and gRPC health follow from `unreadiness` alone.
 - The time without a lease is counted in polls, so a process that resumes after a suspension can renew its
   lease first. Until then, it gives no answer that needs one.
 - The states and their consequences continue during a shutdown, which needs the controller and the disk too.
@@ -28,14 +21,15 @@ from collections.abc import Iterator
 
 import trio
 
+from liftbridge.broker.cluster.health.released_names import PROBLEM_CAUSES, impairment_label
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.cluster.verdicts import SLOW_ROUND_TRIP, SLOW_SYNC, Condition, Verdict
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.raft_node import FAILURE_ADVICE
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.broker_operations import Impairment
+from liftbridge.core.metadata.health import SLOW_ROUND_TRIP, SLOW_SYNC, Condition, HealthState, ServerHealth
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -55,15 +49,14 @@ logger = logging.getLogger("liftbridge.cluster")
 
 
 class HealthService(BaseServerService):
-    """The service that decides whether this server is fit to serve.
+    """The service that observes the health of this server, and reports its problems.
 
     Attributes:
-        cut_off: the problem while this server has lost its cluster, and otherwise None. A server cannot tell
+        cut_off: why this server sends its clients away, or None if it takes them. A server cannot tell
             whether it is cut off or the others are down.
         until_cut_off: a scope for the last steps of a shutdown that need a controller. It is cancelled when
             this server is both stopping and cut off.
-        verdict: whether it is impaired, and `round_trip`: its quickest request to another server in the last
-            poll. `failover.py` keeps both up to date.
+        round_trip: its quickest request to another server in the last comparison with them.
     """
 
     def __init__(self, services: ServiceRegistry) -> None:
@@ -72,10 +65,10 @@ class HealthService(BaseServerService):
         self._storage = services[StorageService]
         self._cluster = services[ClusterService].cluster
         self._controller = services[ClusterService].controller
+        self._health = self._cluster.health
         self._polls_without_lease = 0
         self.cut_off: ServerProblem | None = None
         self.until_cut_off = trio.CancelScope()
-        self.verdict = Verdict()
         self.round_trip = math.inf
         self._very_slow_sync = -math.inf, 0.0  # when one was last seen, and its duration
 
@@ -100,37 +93,46 @@ class HealthService(BaseServerService):
         """The problems that keep this server from storing messages as a leader."""
         return [*self._connections.outages(), *self._storage.failures()]
 
-    @property
-    def _is_replaced(self) -> bool:
-        """Whether another server can store the messages that this one cannot."""
-        return self.verdict.impairment in (Impairment.NO_NATS, Impairment.CANNOT_STORE)
+    def _observe(self) -> ServerHealth:
+        """Return this server's health, with the observations that cannot wait for the next poll."""
+        self._health.is_stuck = self.stuck is not None
+        self._health.can_store = not self.cannot_store
+        return self._health
 
-    def unfitness(self) -> list[ServerProblem]:
+    def unreadiness(self) -> list[ServerProblem]:
+        health = self._observe()
+        if health.duties.is_ready:
+            return []
         # A stuck server loses its lease too, but the advice about the network would mislead.
         worst = self.stuck or self.cut_off
-        return [*([worst] if worst else []), *(self.cannot_store if self._is_replaced else [])]
+        is_refusing = HealthState.REFUSING in health.states
+        return [*([worst] if worst else []), *(self.cannot_store if is_refusing else [])]
 
     def problems(self) -> Iterator[ServerProblem]:
-        if not self._is_replaced:
+        if HealthState.REFUSING not in self._observe().states:
             yield from self.cannot_store
         if slowness := self.slowness():
             yield slowness
 
     def slowness(self) -> ServerProblem | None:
         """Return the problem of a slow disk or network, or None."""
-        impairment = self.verdict.impairment
+        impairment = self._health.impairment
         consequence = "so it leaves its partitions to them until it has kept up for a while"
         if impairment is Impairment.SLOW_DISK:
             reason = f"its disk has been much slower than those of the other servers, {consequence}"
             seconds = self._storage.sync_seconds()
-            return ServerProblem("disk_slow", f"{reason}; a sync takes {seconds:.2g} seconds", DISK_ADVICE)
+            return ServerProblem(
+                PROBLEM_CAUSES[impairment], f"{reason}; a sync takes {seconds:.2g} seconds", DISK_ADVICE
+            )
         if impairment is Impairment.SLOW_NETWORK:
             reason = f"its requests have taken much longer than those of the other servers, {consequence}"
-            return ServerProblem("network_slow", reason, "check its network and its processors")
+            return ServerProblem(PROBLEM_CAUSES[impairment], reason, "check its network and its processors")
         seen_at, seconds = self._very_slow_sync
         if trio.current_time() < seen_at + SLOW_SYNC_SHOWN:
             return ServerProblem(
-                "disk_slow", f"its disk is slow: a sync takes {seconds:.0f} seconds", DISK_ADVICE
+                PROBLEM_CAUSES[Impairment.SLOW_DISK],
+                f"its disk is slow: a sync takes {seconds:.0f} seconds",
+                DISK_ADVICE,
             )
         return None
 
@@ -138,7 +140,7 @@ class HealthService(BaseServerService):
         text = "1 while this server leaves its partitions to others, by cause."
         impaired = metrics.gauge("impaired", text)
         for impairment in filter(None, Impairment):
-            impaired.add(impairment is self.verdict.impairment, cause=impairment.name.lower())
+            impaired.add(impairment is self._health.impairment, cause=impairment_label(impairment))
 
     @property
     def is_suspect(self) -> bool:
@@ -173,7 +175,7 @@ class HealthService(BaseServerService):
         )
 
     async def prove(self) -> str:
-        """Test NATS and the disk, and return why this server is not fit, or "" if it is.
+        """Test NATS and the disk, and return why this server cannot take over from another, or "".
 
         A failure that all servers share is detected by each at a different time. So before one takes over
         from another, the absence of a known problem is not enough.
@@ -210,7 +212,7 @@ class HealthService(BaseServerService):
         while True:
             await trio.sleep_until(next_check(POLL_INTERVAL))
             is_doubted = (
-                self.verdict.impairment is Impairment.SLOW_DISK or self.own_condition().sync is not None
+                self._health.impairment is Impairment.SLOW_DISK or self.own_condition().sync is not None
             )
             if is_doubted and self._storage.flusher.idle_for() > POLL_INTERVAL:
                 await self._storage.try_to_sync()
@@ -220,7 +222,7 @@ class HealthService(BaseServerService):
             if self.cut_off is not None:
                 logger.info("this server can reach a controller again")
             self._polls_without_lease = 0
-            self.cut_off = None
+            self._set_cut_off(None)
             return
         voters = self._controller.consensus.core.members.voters
         if not self._services.serving and 2 * (len(self._cluster.peers.linked) + 1) > len(voters):
@@ -228,9 +230,13 @@ class HealthService(BaseServerService):
         self._polls_without_lease += 1
         if self._polls_without_lease > math.ceil(self._cluster.timeouts.cut_off / POLL_INTERVAL):
             before = self.cut_off
-            self.cut_off = self.stuck or self._no_controller()
+            self._set_cut_off(self.stuck or self._no_controller())
             if before is None:
                 logger.warning("%s", self.cut_off)
+
+    def _set_cut_off(self, problem: ServerProblem | None) -> None:
+        self._health.is_cut_off = problem is not None
+        self.cut_off = None if self._health.duties.takes_clients else problem
 
     def _no_controller(self) -> ServerProblem:
         reason = "this server cannot change metadata, because it can reach no controller with a majority"

@@ -40,7 +40,6 @@ from typing import Any
 import trio
 
 from liftbridge.broker.cluster.registration import BrokerRegistrationTask
-from liftbridge.broker.cluster.session_state import Fitness, SessionEvent, SessionState
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import (
     BrokerRequestSender,
@@ -53,6 +52,7 @@ from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, WithdrawReplicasOperation
 from liftbridge.core.metadata.comparison import LogEndPosition, Wait
 from liftbridge.core.metadata.controller_decisions import ControllerDecisionMaker, HeartbeatResult
+from liftbridge.core.metadata.health import HealthEvent, HealthState, ServerHealth
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.operations import Operation, ResumeStreamOperation
@@ -117,7 +117,6 @@ class BrokerSessionManager:
     """The session of this broker, and those of all brokers while it is the controller. Call `run`.
 
     Attributes:
-        state: whether this broker is fit, and whether it is stopping. Change it with `transition`.
         wait_reason: why the controller does not accept this broker yet. Empty when it does.
         heartbeat_seconds: how long the controller took to answer the last heartbeat.
         unclean_elections: how many partitions got a leader that may lack committed messages, since the start.
@@ -129,6 +128,7 @@ class BrokerSessionManager:
         registration: BrokerRegistrationTask,
         links: BrokerRequestSender,
         lease: PartitionLeaderLease,
+        health: ServerHealth,
         partitions: LocalPartitionCallbacks,
         *,
         timeouts: FailureDetectionTimeouts,
@@ -137,7 +137,7 @@ class BrokerSessionManager:
         self._timeouts = timeouts
         self._rebalance_leaders = rebalance_leaders
         self._lease = lease
-        self.state = SessionState()
+        self._health = health
         self._partitions = partitions
         self.heartbeat_seconds = 0.0
         self.unclean_elections = 0
@@ -160,9 +160,13 @@ class BrokerSessionManager:
         )
 
     @property
+    def _is_leaving(self) -> bool:
+        return HealthState.LEAVING in self._health.states
+
+    @property
     def has_left(self) -> bool:
         """Whether the controller has fenced this stopping broker and reassigned its leaderships."""
-        return self.state.is_leaving and not self._controller.state.registry.alive(self._controller.broker)
+        return self._is_leaving and not self._controller.state.registry.alive(self._controller.broker)
 
     async def wait_active(self) -> None:
         """Wait until this broker is active."""
@@ -171,13 +175,13 @@ class BrokerSessionManager:
     async def wait_left(self) -> None:
         await self._controller.wait_until(lambda: self.has_left)
 
-    def transition(self, event: SessionEvent) -> None:
+    def transition(self, event: HealthEvent) -> None:
         """Change the state. The next heartbeat reports it, and is sent at once if this broker is leaving."""
-        before = self.state
-        self.state = before.after(event)
-        if event is SessionEvent.LEAVE:
+        before = self._health.duties
+        self._health.transition(event)
+        if event is HealthEvent.LEAVE:
             self._heartbeat_now.set()
-        if before.gives_up_everything and not self.state.gives_up_everything:
+        if self._health.duties.acks_ahead and not before.acks_ahead:
             self._partitions.resume_acks()
 
     async def hand_over_all(self) -> None:
@@ -185,7 +189,7 @@ class BrokerSessionManager:
 
         Call this before each event that makes it elect them.
         """
-        assert self.state.gives_up_everything, self.state
+        assert not self._health.duties.acks_ahead, self._health
         await self._partitions.hand_over_all()
 
     def safe_withdrawal(self) -> WithdrawReplicasOperation | None:
@@ -212,7 +216,7 @@ class BrokerSessionManager:
     async def _send_heartbeats(self, nursery: trio.Nursery) -> None:
         while True:
             self._heartbeat_now = trio.Event()
-            if self.active or self.state.is_leaving or self._partitions.are_proven_complete():
+            if self.active or self._is_leaving or self._partitions.are_proven_complete():
                 await self._send_heartbeat(nursery)
                 interval = self._timeouts.heartbeat_interval
             else:
@@ -222,15 +226,15 @@ class BrokerSessionManager:
 
     async def _send_heartbeat(self, nursery: trio.Nursery) -> None:
         epoch = self._registration.epoch
-        if epoch is None or not self.state.sends_heartbeats:
+        if epoch is None or not self._health.duties.sends_heartbeats:
             return
         self._lease.set_broker_epoch(epoch)
         sent_at = trio.current_time()
         request = internal_pb2.Heartbeat(
             broker=self._controller.broker,
             broker_epoch=epoch,
-            leaving=self.state.is_leaving,
-            yielding=self.state.is_yielding,
+            leaving=self._is_leaving,
+            yielding=not self._health.duties.takes_leaderships,
             stalled=[
                 internal_pb2.StalledLeader(partition=encode_key(replica), **stall._asdict())
                 for replica, stall in islice(
@@ -269,7 +273,7 @@ class BrokerSessionManager:
     ) -> internal_pb2.HeartbeatAnswer | NoResponse:
         leader = self._consensus.core.leader
         seconds = self._timeouts.heartbeat_response
-        if self.state.fitness is Fitness.HANDING_OVER:
+        if HealthState.HANDING_OVER in self._health.states:
             # Without its journal, this server does not learn of a new controller, which would fence it.
             async with trio.open_nursery() as nursery:
                 for voter in self._consensus.core.members.voters - {self._consensus.core.node_id}:

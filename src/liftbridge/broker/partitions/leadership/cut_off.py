@@ -25,10 +25,10 @@ async def mark_cut_off(replicas: ReplicaManager, cluster: ClusterMember, health:
         await trio.sleep_until(next_check(POLL_INTERVAL))
         problem = health.cut_off
         unlinked = {broker.id for broker in cluster.unlinked() if broker.alive}
-        is_unfit = problem is not None or bool(health.verdict.impairment)
-        if not (is_unfit or unlinked or has_marked):
+        is_behind = not cluster.health.duties.is_up_to_date
+        if not (is_behind or unlinked or has_marked):
             continue
-        has_marked = is_unfit or bool(unlinked)
+        has_marked = is_behind or bool(unlinked)
         now = trio.current_time()
         async for partition in in_slices(replicas):
             with contained("cut_off", partition):
@@ -41,7 +41,7 @@ async def mark_cut_off(replicas: ReplicaManager, cluster: ClusterMember, health:
                     and following.stalled_for(partition, now) >= timeouts.cut_off + timeouts.lease
                 ):
                     reason = f"is led by {leader}, to which this server has no connection"
-                may_be_stale = is_unfit or leader in unlinked
+                may_be_stale = is_behind or leader in unlinked
                 if (reason, may_be_stale) != (partition.cut_off, partition.may_be_stale):
                     partition.cut_off = reason
                     partition.may_be_stale = may_be_stale

@@ -76,7 +76,7 @@ class LeadershipService(BaseServerService):
         )
 
     def _is_yielding(self) -> bool:
-        return not self._cluster.is_running or self._cluster.sessions.state.is_yielding
+        return not self._cluster.is_running or not self._cluster.health.duties.takes_leaderships
 
     async def start(self) -> None:
         self.tasks.start_soon(retrying, "standby", self.standbys.run)

@@ -1,4 +1,4 @@
-"""Transfers the leaderships of this server to better replicas while it is impaired (`cluster/verdicts.py`).
+"""Transfers the leaderships of this server to better replicas while it is impaired.
 
 All of them are handed over at once, so that no tail of acked messages keeps growing. Each is transferred as
 soon as its successor has that tail, which a congested link can delay for some partitions and not for others.

@@ -2,7 +2,8 @@
 
 import pytest
 
-from liftbridge.broker.cluster.verdicts import (
+from liftbridge.core.metadata.broker_operations import Impairment
+from liftbridge.core.metadata.health import (
     FIRST_PROBATION_POLLS,
     FORGIVEN_POLLS,
     GRACE_POLLS,
@@ -11,7 +12,6 @@ from liftbridge.broker.cluster.verdicts import (
     Verdict,
     judge,
 )
-from liftbridge.core.metadata.broker_operations import Impairment
 
 NONE, NO_NATS, SLOW_NETWORK, SLOW_DISK, CANNOT_STORE = Impairment
 QUICK = Condition(sync=0.002, round_trip=0.001)

@@ -1,0 +1,32 @@
+"""The names under which states and impairments reach programs, which must not change.
+
+Each is derived here from its one name in the code (`core/metadata/health.py`). The problems `disk_full`,
+`disk_failed` and `nats_down` are not listed, because a server reports them whether or not they impair it.
+"""
+
+from __future__ import annotations
+
+from liftbridge.core.metadata.broker_operations import Impairment
+from liftbridge.core.metadata.health import HealthState, ServerHealth
+from liftbridge.proto import cluster_pb2
+
+# The cause of the problem that a slow server reports in the status.
+PROBLEM_CAUSES = {Impairment.SLOW_DISK: "disk_slow", Impairment.SLOW_NETWORK: "network_slow"}
+
+_STATUS_STATES = {
+    HealthState.REMOVING: cluster_pb2.REMOVING,
+    HealthState.DOWN: cluster_pb2.FENCED,
+    HealthState.LEAVING: cluster_pb2.DRAINING,
+    HealthState.DRAINED: cluster_pb2.DRAINING,
+}
+
+
+def status_state(health: ServerHealth) -> cluster_pb2.BrokerState:
+    """Return the state with which the status lists a server. It has no value for an impaired one."""
+    listed = (_STATUS_STATES[state] for state in health.states if state in _STATUS_STATES)
+    return next(listed, cluster_pb2.ACTIVE)
+
+
+def impairment_label(impairment: Impairment) -> str:
+    """Return the name of an impairment in the metric `impaired` and in the status, or "" for none."""
+    return impairment.name.lower() if impairment else ""
