@@ -102,7 +102,7 @@ REVERTED_FIXES = (
     ),
     Bug(
         "cut-off-server-serves-groups",
-        [Edit("broker/api/client_servicer.py", "if self._fitness.cut_off is not None:", "if False:")],
+        [Edit("broker/stream_info/lookup.py", "if self._fitness.cut_off is not None:", "if False:")],
     ),
     Bug(
         "health-disagrees-with-readiness",
@@ -157,7 +157,7 @@ REVERTED_FIXES = (
         "stale-server-denies-stream",
         [
             Edit(
-                "broker/api/client_servicer.py",
+                "broker/stream_info/metadata.py",
                 "if any(name not in self._controller.state.streams for name in names):",
                 "if False:",
             )

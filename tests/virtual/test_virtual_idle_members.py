@@ -12,8 +12,7 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet, wait_isr
 from virtual_cluster.steps import STREAM, until, within
 
-from liftbridge.broker.groups.consume.leases import RENEW
-from liftbridge.broker.groups.heartbeats import GroupHeartbeatHandler
+from liftbridge.broker.groups.heartbeats import RENEW, GroupHeartbeatHandler
 from liftbridge.client import StatusCode
 from liftbridge.proto.api_pb2 import ConsumeResponse
 

@@ -1,7 +1,7 @@
 """The servicer of `liftbridge.cluster.Cluster`, the service for operators.
 
-Its methods convert between protobuf and the handlers in this package. A `MetadataError` becomes the status of
-the call. `Status` works even without a controller, because that is when operators need it most.
+Each method passes its call to the handler in the package of its feature. A `MetadataError` becomes the status
+of the call. `Status` works even without a controller, because that is when operators need it most.
 
 Tests: tests/client/cluster_api/test_client_operators.py.
 """
@@ -11,27 +11,25 @@ from __future__ import annotations
 from liftbridge.broker.api.explaining import ExplainHandler
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.cluster_admin.leaders import ClusterAdmin
+from liftbridge.broker.cluster_admin.brokers import BrokerAdmin
+from liftbridge.broker.cluster_admin.leaders import LeaderElector
+from liftbridge.broker.cluster_admin.moves import ReplicaMover
 from liftbridge.broker.erasure.handler import EraseHandler
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.groups.admin import GroupAdmin
 from liftbridge.broker.mirrors.service import MirrorService
-from liftbridge.broker.partitions.leadership.service import LeadershipService
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.queues.admin import QueueAdmin
-from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.restoring.handler import RestoreHandler
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.status.cluster_status import describe_cluster
 from liftbridge.broker.status.reports import HealthReportCollector
-from liftbridge.broker.stream_admin.editing import StreamAdmin, warn_about_overlap
+from liftbridge.broker.stream_admin.creation import StreamCreator
+from liftbridge.broker.stream_admin.editing import StreamEditor
+from liftbridge.broker.stream_admin.purging import StreamPurger
 from liftbridge.broker.stream_info.describer import StreamDescriber
 from liftbridge.broker.stream_info.inventories import InventoryCollector
-from liftbridge.broker.stream_info.settings import requested_settings
-from liftbridge.core.metadata.moves import PlannedReplicaMove
 from liftbridge.net.rpc import RpcRequest
 from liftbridge.proto import cluster_grpc, cluster_pb2
-from liftbridge.protocol.metadata_errors import invalid
 
 
 class ClusterServicer(cluster_grpc.ClusterServicer):
@@ -40,44 +38,40 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     def __init__(
         self,
         services: ServiceRegistry,
-        streams: StreamAdmin,
+        *,
+        creator: StreamCreator,
+        editor: StreamEditor,
+        purger: StreamPurger,
         reports: HealthReportCollector,
         describer: StreamDescriber,
         groups: GroupAdmin,
         readers: DescribeReadersHandler,
         restoring: RestoreHandler,
-        *,
         erasing: EraseHandler,
         explaining: ExplainHandler,
-        queues: QueueAdmin,
         forwarder: RpcForwarder,
     ) -> None:
         self.forwarder = forwarder
         self._data = services.data
         self._controller = services[ClusterService].controller
-        self._admin = ClusterAdmin(
-            services[ClusterService], services[PartitionService], services[LeadershipService]
-        )
+        self._mover = ReplicaMover(services[ClusterService])
+        self._elector = LeaderElector(services, self._mover)
+        self._brokers = BrokerAdmin(services[ClusterService], self._elector)
         self._upgrade = services[ClusterService].upgrade
-        self._quotas = services[QuotaService].publishing
         self._erasing = erasing
         self._explaining = explaining
-        self._queues = queues
         self._reports = reports
         self._describer = describer
         self._groups = groups
         self._readers = readers
         self._restoring = restoring
         self._mirrors = services[MirrorService]
-        self._stream_admin = streams
-        self._replicas = services[PartitionService].replicas
+        self._creator = creator
+        self._editor = editor
+        self._purger = purger
         self._inventories = InventoryCollector(
-            self._controller, self._replicas, services[ClusterService].cluster.requests
+            self._controller, services[PartitionService].replicas, services[ClusterService].cluster.requests
         )
-
-    def _overlap_warnings(self, name: str) -> list[str]:
-        stream = self._controller.state.streams.get(name)
-        return [] if stream is None else warn_about_overlap(self._replicas, stream)
 
     async def Status(
         self, input_message: cluster_pb2.StatusRequest, request: RpcRequest
@@ -97,7 +91,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def DrainBroker(
         self, input_message: cluster_pb2.DrainBrokerRequest, request: RpcRequest
     ) -> cluster_pb2.DrainBrokerResponse:
-        await self._admin.drain(input_message.broker, end=input_message.end)
+        await self._brokers.drain(input_message.broker, end=input_message.end)
         return cluster_pb2.DrainBrokerResponse()
 
     async def FinishUpgrade(
@@ -115,7 +109,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def RemoveBroker(
         self, input_message: cluster_pb2.RemoveBrokerRequest, request: RpcRequest
     ) -> cluster_pb2.RemoveBrokerResponse:
-        given_up = await self._admin.remove(
+        given_up = await self._brokers.remove(
             input_message.broker, end=input_message.end, accept_loss=input_message.accept_loss
         )
         return cluster_pb2.RemoveBrokerResponse(given_up=given_up)
@@ -123,42 +117,22 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def Rebalance(
         self, input_message: cluster_pb2.RebalanceRequest, request: RpcRequest
     ) -> cluster_pb2.RebalanceResponse:
-        if input_message.end:
-            await self._admin.end_rebalancing()
-            return cluster_pb2.RebalanceResponse()
-        moves = await self._admin.rebalance(dry_run=input_message.dry_run)
-        return cluster_pb2.RebalanceResponse(moves=map(_describe_move, moves))
+        return await self._mover.rebalance(input_message)
 
     async def ElectLeaders(
         self, input_message: cluster_pb2.ElectLeadersRequest, request: RpcRequest
     ) -> cluster_pb2.ElectLeadersResponse:
-        elect = self._admin.elect_uncleanly if input_message.unclean else self._admin.elect
-        if not input_message.stream and (input_message.unclean or input_message.partitions):
-            raise invalid("name a stream: a list of partitions or an unclean election applies to one stream")
-        elected = await elect(input_message.stream, input_message.partitions, input_message.leader)
-        return cluster_pb2.ElectLeadersResponse(partitions=elected)
+        return await self._elector.elect(input_message)
 
     async def ReassignPartitions(
         self, input_message: cluster_pb2.ReassignPartitionsRequest, request: RpcRequest
     ) -> cluster_pb2.ReassignPartitionsResponse:
-        stream = input_message.stream
-        moves = list(map(_move_of, input_message.moves))
-        if bool(moves) == bool(stream):
-            raise invalid("give either moves, or a stream and its replication factor")
-        if stream:
-            begun = await self._admin.resize(stream, input_message.replication_factor)
-        else:
-            begun = await self._admin.reassign(moves)
-        return cluster_pb2.ReassignPartitionsResponse(moves=map(_describe_move, begun))
+        return await self._mover.reassign(input_message)
 
     async def AddPartitions(
         self, input_message: cluster_pb2.AddPartitionsRequest, request: RpcRequest
     ) -> cluster_pb2.AddPartitionsResponse:
-        refused = await self._admin.add_partitions(input_message.stream, input_message.partitions)
-        reordered = await self._queues.order_warnings(input_message.stream)
-        return cluster_pb2.AddPartitionsResponse(
-            warnings=refused + reordered + self._overlap_warnings(input_message.stream)
-        )
+        return await self._creator.add_partitions(input_message)
 
     async def DescribeGroups(
         self, input_message: cluster_pb2.DescribeGroupsRequest, request: RpcRequest
@@ -216,30 +190,23 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def RestoreMessages(
         self, input_message: cluster_pb2.RestoreMessagesRequest, request: RpcRequest
     ) -> cluster_pb2.RestoreMessagesResponse:
-        if self._quotas is not None and input_message.messages:
-            streams = self._controller.state.streams.keys() & {input_message.stream}
-            size = input_message.ByteSize()
-            count = len(input_message.messages)
-            await self._quotas.wait(request.context, size, streams, count)
-        next_offset = await self._restoring.store(input_message)
+        next_offset = await self._restoring.store(input_message, request.context)
         return cluster_pb2.RestoreMessagesResponse(next_offset=next_offset)
 
     async def CreateMirror(
         self, input_message: cluster_pb2.CreateMirrorRequest, request: RpcRequest
     ) -> cluster_pb2.CreateMirrorResponse:
-        return await self._mirrors.creation.create(input_message, requested_settings(input_message.settings))
+        return await self._mirrors.creation.create(input_message)
 
     async def PromoteMirror(
         self, input_message: cluster_pb2.PromoteMirrorRequest, request: RpcRequest
     ) -> cluster_pb2.PromoteMirrorResponse:
-        response = await self._mirrors.promotion.promote(input_message)
-        response.warnings.extend(self._overlap_warnings(input_message.stream))
-        return response
+        return await self._mirrors.promotion.promote(input_message)
 
     async def EditStream(
         self, input_message: cluster_pb2.EditStreamRequest, request: RpcRequest
     ) -> cluster_pb2.EditStreamResponse:
-        return await self._stream_admin.edit(input_message)
+        return await self._editor.edit(input_message)
 
     async def ExplainMessage(
         self, input_message: cluster_pb2.ExplainMessageRequest, request: RpcRequest
@@ -254,14 +221,4 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def PurgeStream(
         self, input_message: cluster_pb2.PurgeStreamRequest, request: RpcRequest
     ) -> cluster_pb2.PurgeStreamResponse:
-        return cluster_pb2.PurgeStreamResponse(partitions=await self._stream_admin.purge(input_message))
-
-
-def _move_of(message: cluster_pb2.Move) -> PlannedReplicaMove:
-    return PlannedReplicaMove(message.stream, message.partition, tuple(message.replicas))
-
-
-def _describe_move(move: PlannedReplicaMove) -> cluster_pb2.Move:
-    return cluster_pb2.Move(
-        stream=move.stream, partition=move.partition, replicas=move.replicas, before=move.before
-    )
+        return cluster_pb2.PurgeStreamResponse(partitions=await self._purger.purge(input_message))

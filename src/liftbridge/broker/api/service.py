@@ -25,6 +25,7 @@ from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster.shutdown import transfer_leaderships
 from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.cursors.handler import CursorHandler
 from liftbridge.broker.cursors.initializer import CursorInitializer
 from liftbridge.broker.cursors.listing import ClusterCursorLister
 from liftbridge.broker.cursors.store import CursorStore
@@ -34,31 +35,42 @@ from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerif
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.groups.admin import GroupAdmin
 from liftbridge.broker.groups.backlogs import BacklogLookup
+from liftbridge.broker.groups.consume.cluster_calls import LocalHandlers
+from liftbridge.broker.groups.consume.handler import ConsumeHandler
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.groups.coordinators import REPORT
+from liftbridge.broker.groups.heartbeats import GroupHeartbeatHandler
 from liftbridge.broker.groups.lag import GroupLagMonitor
 from liftbridge.broker.groups.start_writer import GroupStartPositionWriter
 from liftbridge.broker.internal_streams.activity import ActivityPublisher
 from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, create_internal_streams
+from liftbridge.broker.keys.fetching import KeyFetcher
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.leadership.service import LeadershipService
 from liftbridge.broker.partitions.maintenance.service import MaintenanceService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.own_messages import OwnMessagePublisher
 from liftbridge.broker.publishing.publishers import PUBLISHERS, PublisherRegistry
+from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, by_cause
 from liftbridge.broker.queues.queues import QueueManager
+from liftbridge.broker.queues.workers import WorkerHandler
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.restoring.handler import RestoreHandler
 from liftbridge.broker.restoring.state_stores import ClusterStateStores
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
 from liftbridge.broker.status.reports import HealthReportCollector
-from liftbridge.broker.stream_admin.editing import StreamAdmin
+from liftbridge.broker.stream_admin.creation import StreamCreator
+from liftbridge.broker.stream_admin.editing import StreamEditor
+from liftbridge.broker.stream_admin.purging import StreamPurger
 from liftbridge.broker.stream_info.describer import StreamDescriber
+from liftbridge.broker.stream_info.lookup import PartitionLookup
+from liftbridge.broker.stream_info.metadata import MetadataHandler
 from liftbridge.broker.stream_info.metadata_responses import MetadataResponseBuilder
 from liftbridge.broker.stream_info.offsets import PartitionOffsetLookup
 from liftbridge.broker.subscriptions.group_losses import GroupLossCounter
+from liftbridge.broker.subscriptions.handler import SubscriptionHandler
 from liftbridge.broker.subscriptions.registry import SUBSCRIPTIONS, SubscriptionRegistry
 from liftbridge.net.nats.subscriber import NatsPermissionError
 from liftbridge.net.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
@@ -75,6 +87,7 @@ class ApiService(BaseServerService):
     """The service that creates the gRPC servicers and registers the handlers of requests between servers."""
 
     _clients: ApiServicer
+    _consume: ConsumeHandler
     _forwarder: RpcForwarder | None = None
     _group_lags: GroupLagMonitor | None = None
     _queues: QueueManager | None = None
@@ -87,7 +100,8 @@ class ApiService(BaseServerService):
         cluster = self._cluster_service.cluster
         controller = self._cluster_service.controller
         self._groups = ConsumerGroupManager(controller, services.config.groups)
-        self._stream_admin = StreamAdmin(services)
+        self._editor = StreamEditor(services)
+        self._purger = StreamPurger(services)
         self._erasing = EraseHandler(services)
         self._describer = StreamDescriber(services)
         self._reports = HealthReportCollector(
@@ -104,7 +118,7 @@ class ApiService(BaseServerService):
         cluster.requests.serve(GET_KEY, self._callers.answer_key)
         cluster.requests.serve(SUBSCRIPTIONS, self._subscriptions.describe)
         cluster.requests.serve(PUBLISHERS, self._describe_publishers)
-        cluster.requests.serve(REPORT, self._groups.answer_report)
+        cluster.requests.serve(REPORT, self._groups.election.answer_report)
 
     async def _describe_publishers(
         self, request: cluster_pb2.DescribeReadersRequest
@@ -137,7 +151,7 @@ class ApiService(BaseServerService):
         )
         await self.tasks.start(self._groups.run)
         self._add_services()
-        self.tasks.start_soon(retrying, "key_fences", self._stream_admin.keying.lift_abandoned_fences)
+        self.tasks.start_soon(retrying, "key_fences", self._editor.keying.lift_abandoned_fences)
         self.tasks.start_soon(retrying, "monitoring", self._connections.warn_if_open)
         self.tasks.start_soon(retrying, "monitoring", self._publishers.run)
         self.tasks.start_soon(
@@ -153,16 +167,17 @@ class ApiService(BaseServerService):
 
     def _add_services(self) -> None:
         """Create the components that depend on the internal streams, and register the gRPC servicers."""
-        config = self._services.config
+        services = self._services
+        config = services.config
         partitions = self._partitions
         controller = self._cluster_service.controller
         broker = controller.broker
         state = controller.state
         replicas = partitions.replicas
-        data = self._services.data
+        data = services.data
         requests = self._cluster_service.cluster.requests
         internal = InternalPartitionAccessor(state, replicas, partitions.pausing.ready)
-        publisher = OwnMessagePublisher(self._services)
+        publisher = OwnMessagePublisher(services)
         cursors = CursorStore(controller, internal, publisher, config.cursors.index_max_bytes, data.path)
         self.tasks.start_soon(retrying, "cursors", cursors.warm)
         listing = ClusterCursorLister(state, cursors, requests)
@@ -179,62 +194,77 @@ class ApiService(BaseServerService):
             activity = ActivityPublisher(config.activity, data.path, controller, internal, publisher)
             controller.subscribe(activity.on_operation, activity.on_snapshot)
             self.tasks.start_soon(retrying, "activity", activity.run)
-        authorizer = self._services[AccessControlService].authorizer
+        authorizer = services[AccessControlService].authorizer
         responses = MetadataResponseBuilder(broker, self._connections.addresses, state, replicas, config)
-        forwarder = self._forwarder = RpcForwarder(
-            self._services, self.tasks, self._callers, responses.servers_at
-        )
-        self._clients = ApiServicer(
-            self._services,
-            self.tasks,
-            cursors,
-            self._groups,
-            group_starts,
-            self._subscriptions,
-            self._publishers,
-            responses,
+        forwarder = self._forwarder = RpcForwarder(services, self.tasks, self._callers, responses.servers_at)
+        guard = None if authorizer is None else self._callers.guard(authorizer.admit)
+        lookup = PartitionLookup(services)
+        local = LocalHandlers(
+            GroupHeartbeatHandler(controller, self._groups, group_starts, lookup, requests, self.tasks),
+            CursorHandler(cursors, lookup),
+            SubscriptionHandler(
+                services, self.tasks, lookup, self._subscriptions, self._groups.fences, forwarder
+            ),
+            replicas,
             forwarder,
         )
+        self._consume = ConsumeHandler(services, self.tasks, self._groups, cursors, local)
         self._queues = QueueManager(
-            self._services, self.tasks, partial(self._erasing.copy_erasures, only_stored=True)
+            services, self.tasks, partial(self._erasing.copy_erasures, only_stored=True)
         )
-        workers = QueueServicer(self._queues, authorizer, self._services[QuotaService], forwarder)
+        queue_admin = QueueAdmin(self._queues)
+        workers = WorkerHandler(self._queues, authorizer, services[QuotaService], forwarder)
+        creator = StreamCreator(services, queue_admin)
+        self._clients = ApiServicer(
+            services,
+            publishers=self._publishers,
+            creator=creator,
+            metadata=MetadataHandler(services, lookup, responses, forwarder),
+            subscriptions=local.subscriptions,
+            keys=KeyFetcher(services, lookup, guard),
+            cursors=local.cursors,
+            groups=self._groups,
+            heartbeats=local.heartbeats,
+            consume=self._consume,
+            forwarder=forwarder,
+        )
         stores = ClusterStateStores(
             state, cursors, listing, missing_cursors, self._queues.store, self._erasing
         )
-        self._services[MirrorService].use_stores(stores)
+        services[MirrorService].use_stores(stores)
         operators = ClusterServicer(
-            self._services,
-            self._stream_admin,
-            self._reports,
-            self._describer,
-            GroupAdmin(controller, cursors, listing, offsets, backlogs),
-            DescribeReadersHandler(
+            services,
+            creator=creator,
+            editor=self._editor,
+            purger=self._purger,
+            reports=self._reports,
+            describer=self._describer,
+            groups=GroupAdmin(controller, cursors, listing, offsets, backlogs),
+            readers=DescribeReadersHandler(
                 controller,
                 listing,
                 offsets,
                 backlogs,
                 self._subscriptions,
                 self._cluster_service.cluster,
-                workers.admin,
+                queue_admin,
             ),
-            RestoreHandler(self._services, stores, self._describer.describe),
+            restoring=RestoreHandler(services, stores, self._describer.describe),
             erasing=self._erasing,
-            queues=workers.admin,
             explaining=self._explaining,
             forwarder=forwarder,
         )
         if authorizer is not None:
             authorizer.changed = replicas.routes.table.touch
         self._connections.rpc.add([ReflectionServicer(), AlphaReflectionServicer()], starting=True)
-        guard = self._clients.guard = None if authorizer is None else self._callers.guard(authorizer.admit)
-        self._connections.rpc.add([self._clients, operators, workers], guard=guard)
+        servicers = [self._clients, operators, QueueServicer(workers, queue_admin, forwarder)]
+        self._connections.rpc.add(servicers, guard=guard)
 
     async def stop(self) -> None:
         health = self._connections.health
         health.notify()
         assert self._forwarder is not None, "only a started service is stopped"
-        await self._clients.consume_calls.drain()
+        await self._consume.drain()
         self._forwarder.go_subscriptions.before_leaving()
         if self._queues is not None:
             await self._queues.stop()

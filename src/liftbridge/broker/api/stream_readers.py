@@ -21,7 +21,7 @@ import trio
 
 from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.cluster.live_servers import ask_live
-from liftbridge.broker.cursors.listing import PAGE_SIZE, ClusterCursorLister, StreamPartition
+from liftbridge.broker.cursors.listing import PAGE_SIZE, ClusterCursorLister
 from liftbridge.broker.cursors.store import NO_POSITION
 from liftbridge.broker.groups.admin import describe_members, describe_position, reader_position
 from liftbridge.broker.groups.backlogs import BacklogLookup
@@ -29,6 +29,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.publishing.publishers import PUBLISHERS
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.requests import NoResponse
+from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
 from liftbridge.broker.subscriptions.registry import SUBSCRIPTIONS, SubscriptionRegistry
 from liftbridge.broker.time_slices import in_slices

@@ -16,10 +16,10 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.cursors.listing import StreamPartition
 from liftbridge.broker.cursors.positions import CursorPosition
 from liftbridge.broker.cursors.store import Cursors, CursorStore, finish_all
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError, Status
 from liftbridge.net.rpc.errors import ErrorStatus, reason_of, relayed_error

@@ -12,9 +12,9 @@ from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial
 
-from liftbridge.broker.cursors.listing import StreamPartition
 from liftbridge.broker.cursors.store import CursorStore, finish_all, partition_of_cursor
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError, rpc_error

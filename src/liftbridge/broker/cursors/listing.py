@@ -16,6 +16,7 @@ from liftbridge.broker.cursors.index import CursorIndex
 from liftbridge.broker.cursors.positions import is_current, parse_key
 from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE, NO_POSITION, CursorStore
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
@@ -29,8 +30,6 @@ PAGE_SIZE = 10_000
 MAX_POSITIONS = 200_000
 # How long the leader of a partition of `__cursors` may take to return a page.
 PAGE_TIMEOUT = 5.0
-
-StreamPartition = tuple[str, int]  # name of a stream, and partition id
 
 
 @dataclass

@@ -14,11 +14,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Mapping
 
-from liftbridge.broker.cursors.listing import ClusterCursorLister, StreamPartition
+from liftbridge.broker.cursors.listing import ClusterCursorLister
 from liftbridge.broker.cursors.store import NO_POSITION, CursorStore
 from liftbridge.broker.groups.backlogs import Backlog, BacklogLookup, ReaderPosition
 from liftbridge.broker.groups.skips import check_skippable, clear_skips
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, check_ids

@@ -22,12 +22,12 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge.broker.cursors.listing import StreamPartition
 from liftbridge.broker.cursors.store import NO_POSITION
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.offsets import OffsetRange
 from liftbridge.broker.subscriptions.group_losses import GroupLossCounter, count_unskipped
 from liftbridge.broker.time_slices import in_slices

@@ -8,7 +8,7 @@ members (`expiry.py`) and ends overdue handovers (`handovers.py`).
 Invariant: a join that races with another change of the same member gets the result that it would get
 afterwards.
 
-Tests: tests/broker/partitions/test_consumer_groups.py, tests/virtual/test_virtual_group_joins.py.
+Tests: tests/broker/groups/test_consumer_groups.py, tests/virtual/test_virtual_group_joins.py.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.metadata.validation import shown
+from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import retrying
@@ -61,7 +62,7 @@ class ConsumerGroupManager:
     Attributes:
         consumer_timeout, coordinator_timeout: the configured timeouts, in ns.
         fences: ensures that only one subscription per group reads each partition.
-        report, answer_report: the methods of `CoordinatorElection`.
+        election: chooses coordinators, and takes the reports about unresponsive ones.
     """
 
     def __init__(self, controller: MetadataController, config: GroupsConfig) -> None:
@@ -74,9 +75,7 @@ class ConsumerGroupManager:
         self._removals = RemovalHistory()
         self._handovers = HandoverSupervisor(controller, self._changes)
         self._expiry = MemberExpiry(self._state, self._changes, self._removals, config.consumer_timeout / 1e9)
-        self._election = CoordinatorElection(controller, config.coordinator_timeout / 1e9)
-        self.report = self._election.report
-        self.answer_report = self._election.answer_report
+        self.election = CoordinatorElection(controller, config.coordinator_timeout / 1e9)
 
     # -- requests of clients -----------------------------------------------------------------------------
 
@@ -118,7 +117,7 @@ class ConsumerGroupManager:
             nonlocal seen_join_index
             seen_join_index = join_index()
             replaced = seen_join_index if replace and not has_joined() else 0
-            coordinator = self._election.choose()
+            coordinator = self.election.choose()
             basic = group_id, consumer_id, stream_names, coordinator, instance, replaced, handover_timeout_ms
             join = JoinGroupOperation(*basic, work_timeout_ms)
             return join if self._state.permits(join) else JoinGroupOperation(*basic)
@@ -138,6 +137,19 @@ class ConsumerGroupManager:
                 if join_index() == seen_join_index and not has_joined():
                     raise
         return require_group(self._state, group_id)
+
+    def join_response(
+        self, group: ConsumerGroupRecord, consumer_id: str
+    ) -> api_pb2.JoinConsumerGroupResponse:
+        """Return what a member is told about the group that it has joined."""
+        member = group.members.get(consumer_id)
+        return api_pb2.JoinConsumerGroupResponse(
+            coordinator=group.coordinator,
+            epoch=group.epoch,
+            consumerTimeout=self.consumer_timeout,
+            coordinatorTimeout=self.coordinator_timeout,
+            cooperative=member is not None and member.is_cooperative,
+        )
 
     async def leave(self, group_id: str, consumer_id: str, instance: str = "", cause: str = "") -> None:
         """Remove a consumer from its group. `cause` says why it gives up, unless it ends normally.
@@ -209,16 +221,6 @@ class ConsumerGroupManager:
             self._changes.check_room()
             await self._changes.commit(group_id, member.consumer_id, lambda: release, len(ended))
 
-    async def learn_epoch(self, group_id: str, epoch: int) -> None:
-        """Catch up with the controller if a group may have an epoch that this server does not know yet.
-
-        Raises RpcFailedError UNAVAILABLE, after which clients try again.
-        """
-        group = self._controller.state.groups.get(group_id)
-        # Epoch 0 may belong to a new group that reuses the id of an ended one.
-        if group is None or epoch > group.epoch or epoch == 0 < group.epoch:
-            await self._controller.require_current(f"the epoch of group {shown(group_id)} cannot be verified")
-
     # -- changes of the metadata -------------------------------------------------------------------------
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -239,7 +241,7 @@ class ConsumerGroupManager:
         if all(member.joined == index for member in group.members.values()):  # it has begun or ended
             self.fences.restart_epochs(group.group_id)
         if isinstance(operation, ChangeCoordinatorOperation) or not group.members:
-            self._election.forget_reports(group.group_id)
+            self.election.forget_reports(group.group_id)
             self._watch(group, group.members)
         for change in member_changes(operation):
             if isinstance(change, JoinGroupOperation):

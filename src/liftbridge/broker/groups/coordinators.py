@@ -2,7 +2,7 @@
 
 Any server accepts a report, and the controller counts them.
 
-Tests: tests/broker/partitions/test_consumer_groups.py.
+Tests: tests/broker/groups/test_consumer_groups.py.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ Invariants:
 - A member is removed only if it is still silent when the operation is created, and never after it has
   rejoined. From then on, its heartbeats are refused.
 
-Tests: tests/broker/partitions/test_consumer_groups.py.
+Tests: tests/broker/groups/test_consumer_groups.py.
 """
 
 from __future__ import annotations

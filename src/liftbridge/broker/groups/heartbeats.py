@@ -25,6 +25,9 @@ from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.groups.start_writer import GroupStartPositionWriter
 from liftbridge.broker.groups.starts import StreamStart, updated_starts
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.requests import PeerRequest, RequestRouter
+from liftbridge.broker.stream_info.lookup import PartitionLookup
+from liftbridge.broker.subscriptions.group_fencing import learn_epoch
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, GroupMemberRecord
 from liftbridge.core.metadata.operations import Operation, Revocation
@@ -37,6 +40,7 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.containment import retrying
 
+RENEW = PeerRequest("group.renew", LeaseRequest, LeaseResponse)
 # How long a heartbeat waits for the controller to confirm that this server's metadata is current.
 CONFIRM_TIMEOUT = 2.0
 # For how long after the first attempt heartbeats wait for all starts. Then they get the other partitions.
@@ -119,23 +123,28 @@ class GroupHeartbeatHandler:
         controller: MetadataController,
         manager: ConsumerGroupManager,
         writer: GroupStartPositionWriter,
+        lookup: PartitionLookup,
+        requests: RequestRouter,
         tasks: trio.Nursery,
     ) -> None:
         self._controller = controller
         self._manager = manager
         self._writer = writer
+        self._lookup = lookup
         self._tasks = tasks
         self._max_wait = manager.consumer_timeout / 2e9
         self._groups: dict[str, _Group] = {}
         self._on_snapshot()
         controller.subscribe(self._on_operation, self._on_snapshot)
+        requests.serve(RENEW, self.renew)
 
     async def answer(
         self, request: api_pb2.FetchConsumerGroupAssignmentsRequest
     ) -> api_pb2.FetchConsumerGroupAssignmentsResponse:
         """Raises the errors of `ConsumerGroupManager.assignments`, and RpcFailedError UNAVAILABLE."""
+        self._lookup.refuse_if_cut_off()  # the group may have another coordinator
         group_id = request.groupId
-        await self._manager.learn_epoch(group_id, request.epoch)
+        await learn_epoch(self._controller, group_id, request.epoch)
         member = self._manager.assignments(group_id, request.consumerId, request.epoch, request.instance)
         deadline = trio.current_time() + min(request.waitMs / 1000, self._max_wait)
         # Without cursors nothing is withheld, so that the member gets the error when it fetches a position.

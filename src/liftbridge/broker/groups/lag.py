@@ -25,12 +25,12 @@ import trio
 from liftbridge.broker.cursors.listing import (
     ClusterCursorLister,
     ConsumerGroupPositions,
-    StreamPartition,
 )
 from liftbridge.broker.cursors.store import partition_of_cursor
 from liftbridge.broker.groups.admin import owners_of, reader_position, with_unread
 from liftbridge.broker.groups.backlogs import BacklogLookup, ReaderPosition
 from liftbridge.broker.groups.stuck import GroupProgress, StuckGroupDetector
+from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.offsets import PartitionOffsetLookup
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionRecord

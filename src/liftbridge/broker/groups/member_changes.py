@@ -7,7 +7,7 @@ Invariants:
 - The changes of one consumer are committed in order, in separate operations.
 - A refused change fails alone. A change whose outcome is unknown is not repeated.
 
-Tests: tests/broker/partitions/test_consumer_groups.py, tests/virtual/test_virtual_group_joins.py.
+Tests: tests/broker/groups/test_consumer_groups.py, tests/virtual/test_virtual_group_joins.py.
 """
 
 from __future__ import annotations

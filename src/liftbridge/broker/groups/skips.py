@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from liftbridge.broker.cursors.listing import StreamPartition
 from liftbridge.broker.groups.backlogs import ReaderPosition
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.offsets import OffsetRange
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import ClearSkipsOperation

@@ -22,9 +22,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from liftbridge.broker.cursors.initializer import CursorInitializer
-from liftbridge.broker.cursors.listing import ClusterCursorLister, StreamPartition
+from liftbridge.broker.cursors.listing import ClusterCursorLister
 from liftbridge.broker.cursors.store import NO_POSITION, CursorStore
 from liftbridge.broker.groups.starts import StreamStart
+from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.state import ClusterState

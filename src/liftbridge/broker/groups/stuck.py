@@ -9,7 +9,7 @@ A member that advances through a backlog in one partition may take long to reach
 stuck meanwhile. Nor is a partition without a position: a client that stores no start may have begun at its
 end.
 
-Tests: tests/broker/api/test_group_lag.py, tests/virtual/test_virtual_group_operations.py.
+Tests: tests/broker/groups/test_group_lag.py, tests/virtual/test_virtual_group_operations.py.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from liftbridge.broker.cursors.listing import StreamPartition
 from liftbridge.broker.cursors.store import NO_POSITION
 from liftbridge.broker.groups.backlogs import Backlog, ReaderPosition
+from liftbridge.broker.stream_info.lookup import StreamPartition
 
 STUCK_SECONDS = 120.0
 # A member is busy if it advances in a partition, and still lags there by this much.

@@ -1,1 +1,1 @@
-"""Keyed streams, in which each key has one partition."""
+"""Keyed streams: `fetching.py` reads the messages of a key, and `keying.py` makes a stream keyed."""

@@ -24,6 +24,7 @@ from liftbridge.broker.mirrors.errors import MirrorError, source_error
 from liftbridge.broker.mirrors.sources import OPTIONS, MirrorSourceRegistry, MirrorSourceStreamClient
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.replicas import ReplicaManager
+from liftbridge.broker.stream_info.settings import requested_settings
 from liftbridge.client import Client
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.core.metadata.mirrors import mirror_of
@@ -93,10 +94,9 @@ class MirrorCreator:
         self._sources = sources
         self._replicas = replicas
 
-    async def create(
-        self, request: cluster_pb2.CreateMirrorRequest, overrides: StreamSettings
-    ) -> cluster_pb2.CreateMirrorResponse:
+    async def create(self, request: cluster_pb2.CreateMirrorRequest) -> cluster_pb2.CreateMirrorResponse:
         """Create a mirror or, with `dry_run`, only validate the request. The source must be reachable."""
+        overrides = requested_settings(request.settings)
         original = request.source_stream or request.stream
         if not is_stream_name(original) or original in RESERVED_NAMES:
             raise invalid(f"{shown(original)} is not the name of a stream that can be mirrored")

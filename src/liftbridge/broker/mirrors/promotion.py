@@ -34,6 +34,9 @@ from liftbridge.broker.mirrors.target import CopyingStoppedError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_info.warnings import (
+    warn_about_overlap,
+)
 from liftbridge.core.metadata.mirror_operations import PromoteMirrorOperation, StopMirrorOperation
 from liftbridge.core.metadata.mirrors import mirror_of
 from liftbridge.core.metadata.model import MirrorSyncState, PartitionKey, StreamRecord
@@ -103,6 +106,8 @@ class MirrorPromoter:
         response.consumer_state_time = stream.promoted_state_ns
         if not stream.promoted_state_ns:
             response.warnings.append(_NO_STATE)
+        if (current := self._controller.state.streams.get(request.stream)) is not None:
+            response.warnings.extend(warn_about_overlap(self._partitions.replicas, current))
         return response
 
     def _current(self, stream: StreamRecord) -> StreamRecord:

@@ -41,10 +41,11 @@ from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.availability import led_elsewhere_error
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.broker.stream_admin.editing import warn_about_overlap
 from liftbridge.broker.stream_info.offsets import Describe
 from liftbridge.broker.stream_info.settings import requested_settings
+from liftbridge.broker.stream_info.warnings import warn_about_overlap
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import (
     StreamRecord,
@@ -56,7 +57,7 @@ from liftbridge.core.metadata.operations import SetStreamReadonlyOperation
 from liftbridge.core.metadata.pausing import no_such_partition
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.log import LogError
-from liftbridge.net.rpc import RpcFailedError, rpc_error
+from liftbridge.net.rpc import CallContext, RpcFailedError, rpc_error
 from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
@@ -90,6 +91,7 @@ class RestoreHandler:
         self._replicas = services[PartitionService].replicas
         self._readiness = services[PartitionService].readiness
         self._pausing = services[PartitionService].pausing
+        self._quotas = services[QuotaService].publishing
         self._stores = stores
         self._describe = describe
         self._append_lock = trio.Lock()
@@ -261,11 +263,14 @@ class RestoreHandler:
         if current is not None and current.stream_id == stream.stream_id:
             await self._controller.catalog.delete_stream(stream.name)
 
-    async def store(self, request: cluster_pb2.RestoreMessagesRequest) -> int:
+    async def store(self, request: cluster_pb2.RestoreMessagesRequest, context: CallContext) -> int:
         """Store messages at their offsets, wait until they are committed, and return the next offset.
 
         Raises RpcFailedError and MetadataError.
         """
+        if self._quotas is not None and request.messages:
+            streams = self._controller.state.streams.keys() & {request.stream}
+            await self._quotas.wait(context, request.ByteSize(), streams, len(request.messages))
         messages = _messages_of(request.messages)
         partition = await self._leading(request.stream, request.partition)
         if request.restore_id:

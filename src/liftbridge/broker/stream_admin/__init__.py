@@ -1,1 +1,1 @@
-"""The requests that change a stream."""
+"""The requests that change a stream: `creation.py`, `editing.py` and `purging.py`."""

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 
 import trio
 
-from liftbridge.broker.cursors.listing import StreamPartition
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.validation import shown

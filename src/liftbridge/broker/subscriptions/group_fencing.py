@@ -10,7 +10,7 @@ leader of the partition compares the group epochs of the subscriptions:
 - An epoch that the group has not reached is refused. Otherwise anybody who may subscribe could end the
   subscriptions of a group and keep its members out. Before refusing, this server refreshes
   its metadata from the controller, because a member may learn a new epoch before this
-  server does (`ConsumerGroupManager.learn_epoch`).
+  server does (`learn_epoch`).
 
 A group that nobody has joined has no assignment. Subscriptions that name such a group are compared only by
 their epochs. Once a member joins, its subscriptions replace them whatever their epochs.
@@ -31,6 +31,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.metadata.groups import ConsumerGroupRecord
@@ -131,3 +132,14 @@ class GroupSubscriptionFencer:
         """
         for holder in self._holders.get(group_id, {}).values():
             holder.epoch = _NO_EPOCH
+
+
+async def learn_epoch(controller: MetadataController, group_id: str, epoch: int) -> None:
+    """Catch up with the controller if a group may have an epoch that this server does not know yet.
+
+    Raises RpcFailedError UNAVAILABLE, after which clients try again.
+    """
+    group = controller.state.groups.get(group_id)
+    # Epoch 0 may belong to a new group that reuses the id of an ended one.
+    if group is None or epoch > group.epoch or epoch == 0 < group.epoch:
+        await controller.require_current(f"the epoch of group {shown(group_id)} cannot be verified")

@@ -8,27 +8,27 @@ be allowed to make all of them.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, TypeVar
 
 import trio
 from google.protobuf.message import Message
 
 from liftbridge.broker.cursors.batches import FETCH, SET, CursorBatchRouter, Results
+from liftbridge.broker.cursors.handler import CursorHandler
 from liftbridge.broker.forwarding.callers import USER_AGENT
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
-from liftbridge.broker.forwarding.relay import ResponseRelay
+from liftbridge.broker.groups.heartbeats import GroupHeartbeatHandler
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.broker.subscriptions.handler import MemberReader, SubscriptionHandler
 from liftbridge.net.rpc import (
     CallContext,
-    EncodedGrpcMessages,
-    Metadata,
-    NonblockingResponseSender,
     RpcFailedError,
     RpcRequest,
     rpc_error,
@@ -49,41 +49,14 @@ TIMEOUT = 10.0
 Response = TypeVar("Response", bound=Message)
 
 
-class LocalReader(NamedTuple):
-    """Gets the batches of a subscription instead of the client."""
-
-    outlet: NonblockingResponseSender
-    read: Callable[[Metadata, AsyncIterator[EncodedGrpcMessages]], Awaitable[None]]
-    """Takes the response headers, and the responses that do not go to `outlet`."""
-
-
-class LocalHandlers(Protocol):
+class LocalHandlers(NamedTuple):
     """This server's own handlers. They raise WrongServerError if another server is responsible."""
 
+    heartbeats: GroupHeartbeatHandler
+    cursors: CursorHandler
+    subscriptions: SubscriptionHandler
+    replicas: ReplicaManager
     forwarder: RpcForwarder
-
-    def follower(self, stream: str, partition_id: int, /) -> PartitionReplica | None: ...
-
-    async def fetch_assignments(
-        self, message: api_pb2.FetchConsumerGroupAssignmentsRequest, /
-    ) -> api_pb2.FetchConsumerGroupAssignmentsResponse: ...
-
-    async def fetch_cursor(
-        self, message: api_pb2.FetchCursorRequest, context: CallContext, /
-    ) -> api_pb2.FetchCursorResponse: ...
-
-    async def set_cursor(
-        self, message: api_pb2.SetCursorRequest, context: CallContext, /
-    ) -> api_pb2.SetCursorResponse: ...
-
-    async def read(
-        self,
-        message: api_pb2.SubscribeRequest,
-        request: RpcRequest,
-        reader: LocalReader,
-        context: CallContext,
-        /,
-    ) -> None: ...
 
 
 class ClusterCalls:
@@ -104,7 +77,11 @@ class ClusterCalls:
         self._cursors = cursors
         self._unfetched: dict[OwnedPartition, None] = {}
         self._fetching = CoalescedCall(self._fetch_positions)
-        self.follower = local.follower
+
+    def follower(self, stream: str, partition_id: int) -> PartitionReplica | None:
+        """Return this server's replica of a partition, unless it is the leader."""
+        partition = self._local.replicas.partition(stream, partition_id)
+        return None if partition is None or partition.is_named_leader else partition
 
     async def heartbeat(
         self, message: api_pb2.FetchConsumerGroupAssignmentsRequest
@@ -114,7 +91,7 @@ class ClusterCalls:
         context = self._context("FetchConsumerGroupAssignments", timeout)
         response_type = api_pb2.FetchConsumerGroupAssignmentsResponse
         return await self._unary(
-            context, message, partial(self._local.fetch_assignments, message), response_type
+            context, message, partial(self._local.heartbeats.answer, message), response_type
         )
 
     async def fetch_position(self, owned: OwnedPartition) -> int:
@@ -164,7 +141,7 @@ class ClusterCalls:
             stream=cursor.stream, partition=cursor.partition, cursorId=self.member.cursor_id
         )
         context = self._context("FetchCursor", TIMEOUT)
-        local = partial(self._local.fetch_cursor, message, context)
+        local = partial(self._local.cursors.fetch, message, context)
         return (await self._unary(context, message, local, api_pb2.FetchCursorResponse)).offset
 
     async def _set_cursor(self, cursor: BatchedCursor) -> int:
@@ -177,27 +154,26 @@ class ClusterCalls:
             asOwner=True,
         )
         context = self._context("SetCursor", TIMEOUT, (STREAM_CREATED_HEADER, cursor.stream_created))
-        local = partial(self._local.set_cursor, message, context)
+        local = partial(self._local.cursors.set, message, context)
         await self._unary(context, message, local, api_pb2.SetCursorResponse)
         return cursor.offset
 
-    async def subscribe(
-        self,
-        message: api_pb2.SubscribeRequest,
-        read_local: LocalReader,
-        read_remote: Callable[[ResponseRelay], Awaitable[None]],
-    ) -> None:
-        """Make one attempt to read a partition, with the function that suits its leader."""
+    async def subscribe(self, message: api_pb2.SubscribeRequest, reader: MemberReader) -> None:
+        """Make one attempt to read a partition from its leader, which may be this server."""
         context = self._context("SubscribeBatches", math.inf, (GAPS_HEADER, "1"))
-        local = partial(self._local.read, message, self.request, read_local, context)
+        local = partial(self._local.subscriptions.read, message, self.request, reader, context)
         with _as_rpc_errors():
-            await self._local.forwarder.own_subscription(self.request, context, message, local, read_remote)
+            await self._local.forwarder.own_subscription(
+                self.request, context, message, local, reader.read_remote
+            )
 
-    async def subscribe_to_follower(self, message: api_pb2.SubscribeRequest, reader: LocalReader) -> None:
+    async def subscribe_to_follower(self, message: api_pb2.SubscribeRequest, reader: MemberReader) -> None:
         """Make one attempt to read a partition from this server's follower."""
         message.readISRReplica = True
         with _as_rpc_errors():
-            await self._local.read(message, self.request, reader, self._context("SubscribeBatches", math.inf))
+            await self._local.subscriptions.read(
+                message, self.request, reader, self._context("SubscribeBatches", math.inf)
+            )
 
     async def _unary(
         self,

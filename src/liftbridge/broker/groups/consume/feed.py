@@ -21,7 +21,7 @@ import trio
 
 from liftbridge.broker.forwarding.errors import CutOffError, WrongServerError
 from liftbridge.broker.forwarding.relay import ResponseRelay
-from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, LocalReader, is_temporary
+from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, is_temporary
 from liftbridge.broker.groups.consume.responses import ResponseQueue, header_of
 from liftbridge.broker.partitions.reading.availability import serves_member
 from liftbridge.broker.partitions.reading.subscriptions import FOLLOWER_TIMEOUT
@@ -198,12 +198,11 @@ class PartitionFeed(PartitionFeedBase):
 
     async def _subscribe(self) -> None:
         """Read the partition. Before the announcement, this only ends the earlier owner's subscription."""
-        local = LocalReader(self, self._read_local)
         while True:
             self._follows = self._follower_serves() and await self._refresh_metadata()
             if self._follows:
                 with suppress(RpcFailedError):  # the leader serves the member, or has the definite error
-                    await self._cluster.subscribe_to_follower(self._request(), local)
+                    await self._cluster.subscribe_to_follower(self._request(), self)
                     return
                 self._follows = False
             async with trio.open_nursery() as tasks:
@@ -211,7 +210,7 @@ class PartitionFeed(PartitionFeedBase):
                     tasks.start_soon(self._await_follower, tasks.cancel_scope)
                 failure = None
                 try:
-                    await self._cluster.subscribe(self._request(), local, self._read_remote)
+                    await self._cluster.subscribe(self._request(), self)
                 except RpcFailedError as error:
                     failure = error  # raised below, since the nursery would wrap it in an ExceptionGroup
                 tasks.cancel_scope.cancel()
@@ -264,7 +263,7 @@ class PartitionFeed(PartitionFeedBase):
         if state is not None and state.stream_id != self._stream.stream_id.int:
             raise _deleted_error(self._owned)
 
-    async def _read_local(self, headers: Metadata, batches: AsyncIterator[EncodedGrpcMessages]) -> None:
+    async def read_local(self, headers: Metadata, batches: AsyncIterator[EncodedGrpcMessages]) -> None:
         await anext(batches)  # the handshake
         if not self.is_announced:
             return
@@ -277,7 +276,7 @@ class PartitionFeed(PartitionFeedBase):
             # The forwarder must not repeat the request, whose start is outdated by now.
             raise RpcFailedError(error.status) from error
 
-    async def _read_remote(self, relay: ResponseRelay) -> None:
+    async def read_remote(self, relay: ResponseRelay) -> None:
         if not self.is_announced:
             return
         self._on_headers(relay.headers)

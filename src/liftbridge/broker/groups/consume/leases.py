@@ -21,18 +21,18 @@ from dataclasses import dataclass, field
 import trio
 
 from liftbridge.broker.groups.changed_groups import changed_groups
+from liftbridge.broker.groups.heartbeats import RENEW
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
-from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.requests import NoResponse, RequestRouter
 from liftbridge.core.metadata.groups import GroupMemberRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
-from liftbridge.proto.positions_pb2 import LeaseRequest, LeaseResponse
+from liftbridge.proto.positions_pb2 import LeaseRequest
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.group_member import HEARTBEAT_FRACTION, LEASE_FRACTION, Member
 from liftbridge.util.wakeup import Wakeup
 
-RENEW = PeerRequest("group.renew", LeaseRequest, LeaseResponse)
 _RENEW_RETRY_DELAY = 0.25
 
 

@@ -10,7 +10,7 @@ import trio
 
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.requests import RequestRouter, UnreachableError
-from liftbridge.broker.stream_admin.editing import StreamAdmin
+from liftbridge.broker.stream_admin.editing import StreamEditor
 from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, StreamSettings
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -37,7 +37,7 @@ class FakeCluster:
         self.faults = {}
         self.config = config
         self.controller = self.cluster = self
-        self.streams = self.pausing = self.readiness = self.cleaner = None
+        self.replicas = self.pausing = self.readiness = self.cleaner = None
         self.namespace = "liftbridge"
         self.state = SimpleNamespace(
             stream=lambda _: self.stream, check=lambda _: None, applied_index=1, partition=self.partition
@@ -79,7 +79,7 @@ def cluster(monkeypatch):
 
 @pytest.mark.parametrize("fault", [trio.sleep_forever, unreachable])
 async def test_edit_fails_until_every_leader_confirms(cluster, fault, autojump_clock):
-    admin = StreamAdmin(cluster)
+    admin = StreamEditor(cluster)
     cluster.faults["s2"] = fault
     for _ in range(2):  # the second request finds the stored "off", and has to wait too
         with pytest.raises(MetadataError, match=r"came from s2 within.*cluster status.*repeat") as raised:
@@ -98,10 +98,10 @@ async def test_edit_continues_when_an_unreachable_leader_is_replaced(cluster, au
 
     cluster.faults["s2"] = replaced
     with pytest.raises(EditProposedError):
-        await StreamAdmin(cluster).edit(TURN_ON)
+        await StreamEditor(cluster).edit(TURN_ON)
 
 
 async def test_paused_partition_needs_no_confirmation(cluster, autojump_clock):
     cluster.faults["s2"], cluster.stream.partitions[1].paused = unreachable, True
     with pytest.raises(EditProposedError):
-        await StreamAdmin(cluster).edit(TURN_ON)
+        await StreamEditor(cluster).edit(TURN_ON)

@@ -232,15 +232,15 @@ async def test_reported_coordinator_is_replaced_once(controller, groups, monkeyp
         await groups.join("g", name, ["a"])
     await controller.propose(JoinGroupOperation("h", "c", ("a",), "node2"))
     group = controller.state.groups["g"]
-    await groups.report("g", "c1", "node1", group.epoch)
+    await groups.election.report("g", "c1", "node1", group.epoch)
     assert controller.state.groups["g"] is group
-    await groups.report("g", "c2", "node1", group.epoch)
+    await groups.election.report("g", "c2", "node1", group.epoch)
     moved = controller.state.groups["g"]
     assert (moved.coordinator, moved.members) == ("node3", group.members)
     assert moved.epoch > group.epoch
     with pytest.raises(MetadataError, match="is 'node3', not 'node1'"):
-        await groups.report("g", "c3", "node1", group.epoch)
-    await groups.report("g", "c3", "node3", moved.epoch)
+        await groups.election.report("g", "c3", "node1", group.epoch)
+    await groups.election.report("g", "c3", "node3", moved.epoch)
     assert controller.state.groups["g"] is moved
 
 

@@ -1,0 +1,120 @@
+"""Creates streams, and adds partitions to them. `metadata/catalog.py` validates and places them.
+
+Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_reassignment.py.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import trio
+
+from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.queues.admin import QueueAdmin
+from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_info.warnings import (
+    warn_about_overlap,
+    warn_about_replicas,
+    warn_about_retention,
+)
+from liftbridge.core.metadata.mirrors import refuse_mirror
+from liftbridge.core.metadata.model import (
+    StreamRecord,
+    settings_of_request,
+    subjects_of_request,
+)
+from liftbridge.core.metadata.operations import AddPartitionsOperation
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import check_add_partitions, shown
+from liftbridge.net.rpc import (
+    rpc_error,
+)
+from liftbridge.proto import api_pb2, cluster_pb2
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
+
+# How long a call waits for the leaders of new partitions to subscribe to NATS.
+LEADER_TIMEOUT = 5.0
+
+logger = logging.getLogger("liftbridge")
+
+
+class StreamCreator:
+    """The handler of `CreateStream` and `AddPartitions`. It raises RpcFailedError and MetadataError."""
+
+    def __init__(self, services: ServiceRegistry, queues: QueueAdmin) -> None:
+        self._config = services.config
+        self._controller = services[ClusterService].controller
+        self._replicas = services[PartitionService].replicas
+        self._readiness = services[PartitionService].readiness
+        self._queues = queues
+
+    async def create(self, request: api_pb2.CreateStreamRequest) -> api_pb2.CreateStreamResponse:
+        if lack := self._replicas.lack_of_room(request.partitions):
+            await self._controller.refresh()
+            self._controller.state.check_name_is_free(request.name)  # an existing stream needs no room
+            raise rpc_error(Reason.RESOURCE_EXHAUSTED, lack)
+        subject, *more_subjects = subjects_of_request(request)
+        settings = settings_of_request(request)
+        cap = self._config.streams.replication_factor_cap
+        stream = await self._controller.catalog.create_stream(
+            name=request.name,
+            subject=subject,
+            more_subjects=more_subjects,
+            group=request.group,
+            replication_factor=request.replicationFactor,
+            partitions=request.partitions,
+            settings=settings,
+            replication_cap=cap,
+        )
+        if with_comma := [subject for subject in stream.subjects if "," in subject]:
+            logger.warning(
+                "stream %s records the single NATS subject %s: the comma is part of it, not a separator",
+                shown(stream.name),
+                shown(with_comma[0]),
+            )
+        warnings = warn_about_overlap(self._replicas, stream) + warn_about_retention(self._config, stream)
+        warnings += warn_about_replicas(self._controller.state, stream)
+        if not cap:
+            warnings += self._controller.catalog.durability_warnings(stream, settings)
+        with trio.move_on_after(LEADER_TIMEOUT):
+            warnings += await self._readiness.wait(stream)
+        return api_pb2.CreateStreamResponse(warnings=warnings, replicated=stream.settings.is_replicated)
+
+    async def add_partitions(
+        self, request: cluster_pb2.AddPartitionsRequest
+    ) -> cluster_pb2.AddPartitionsResponse:
+        warnings = await self._grow(request.stream, request.partitions)
+        warnings += await self._queues.order_warnings(request.stream)
+        if (stream := self._controller.state.streams.get(request.stream)) is not None:
+            warnings += warn_about_overlap(self._replicas, stream)
+        return cluster_pb2.AddPartitionsResponse(warnings=warnings)
+
+    async def _grow(self, name: str, partitions: int) -> list[str]:
+        """Grow a stream to `partitions` partitions, wait until they accept messages, and return warnings."""
+
+        def operation(state: ClusterState) -> AddPartitionsOperation | None:
+            stream = state.stream(name)
+            refuse_mirror(stream, "it gets new partitions from its source")
+            check_add_partitions(name, stream.subject, partitions)
+            first = len(stream.partitions)
+            if partitions < first:
+                raise invalid(
+                    f"stream {name!r} has {first} partitions, and their number cannot be reduced, because "
+                    "messages would be lost"
+                )
+            if partitions == first:
+                return None
+            if lack := self._replicas.lack_of_room(partitions - first):
+                raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
+            factor = max(len(partition.target) for partition in stream.partitions)
+            placed = self._controller.catalog.place_partitions(state, partitions - first, factor, stream)
+            return AddPartitionsOperation(name, stream.stream_id, first, placed)
+
+        stream = await self._controller.change(operation)
+        if stream is not None:
+            assert isinstance(stream, StreamRecord), stream
+            with trio.move_on_after(LEADER_TIMEOUT):
+                return await self._readiness.wait(stream)
+        return []
