@@ -8,8 +8,6 @@ Tests: tests/client/cluster_api/test_client_operators.py.
 
 from __future__ import annotations
 
-from liftbridge.broker.api.explaining import ExplainHandler
-from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster_admin.brokers import BrokerAdmin
 from liftbridge.broker.cluster_admin.leaders import LeaderElector
@@ -22,7 +20,9 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.restoring.handler import RestoreHandler
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.status.cluster_status import describe_cluster
+from liftbridge.broker.status.explaining import ExplainHandler
 from liftbridge.broker.status.reports import HealthReportCollector
+from liftbridge.broker.status.stream_readers import DescribeReadersHandler
 from liftbridge.broker.stream_admin.creation import StreamCreator
 from liftbridge.broker.stream_admin.editing import StreamEditor
 from liftbridge.broker.stream_admin.purging import StreamPurger

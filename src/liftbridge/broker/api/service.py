@@ -16,9 +16,7 @@ import trio
 
 from liftbridge.broker.api.client_servicer import ApiServicer
 from liftbridge.broker.api.cluster_servicer import ClusterServicer
-from liftbridge.broker.api.explaining import ExplainHandler
 from liftbridge.broker.api.queue_servicer import QueueServicer
-from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.authorizer import identity_of
 from liftbridge.broker.cluster.health.monitor import HealthService
@@ -60,7 +58,9 @@ from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.restoring.handler import RestoreHandler
 from liftbridge.broker.restoring.state_stores import ClusterStateStores
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
+from liftbridge.broker.status.explaining import ExplainHandler
 from liftbridge.broker.status.reports import HealthReportCollector
+from liftbridge.broker.status.stream_readers import DescribeReadersHandler
 from liftbridge.broker.stream_admin.creation import StreamCreator
 from liftbridge.broker.stream_admin.editing import StreamEditor
 from liftbridge.broker.stream_admin.purging import StreamPurger
