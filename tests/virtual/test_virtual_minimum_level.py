@@ -52,6 +52,7 @@ def create_old_cluster(cluster, *, level=7, supported=7, format_version=7):
         data = DataDirectory.open(cluster.machine(name).disk.directory, name)
         MetadataJournal.create(data.path / METADATA_DIRECTORY, cluster_id, node, entries=entries).close()
         data.join_cluster(cluster_id)
+        data.manifest.flush(1)
         store_format_version(data.path, format_version)
         data.close()
 
@@ -126,7 +127,7 @@ async def test_power_failure_between_the_steps(cluster, victims, operations):
     for name in NAMES:
         cluster.start(name)
     await trio.sleep(0.5)
-    while not (leader := controller_after_steps()):  # noqa: ASYNC110
+    while not (leader := controller_after_steps()):
         await trio.sleep(0.001)
     killed = NAMES if victims == "all" else (leader,)
     cluster.kill(*killed, power_lost=True)
