@@ -22,10 +22,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from liftbridge.bench.process import ServerProcess
-from liftbridge.bench.server import LiftbridgeProcess
+from liftbridge.bench.server import LiftbridgeProcess, failure_of, server_environment
 from liftbridge.bench.server import command as liftbridge_command
 from liftbridge.net.nats.embedded import MAX_PENDING_BYTES, find_nats_server
+from liftbridge.util.processes import ChildProcess
 
 START_TIMEOUT = 60.0
 RESTART_TIMEOUT = 600.0  # with thousands of partitions or millions of keys
@@ -79,11 +79,12 @@ class Settings:
     environment: Callable[[Path], Mapping[str, str]] | None = None
 
 
-class Server(ServerProcess):
+class Server(ChildProcess):
     """A server with a fixed port. `health` is the URL that tells when it is ready."""
 
     def __init__(self, command: list[str], directory: Path, port: int, health: str | None) -> None:
-        super().__init__(command, directory, cwd=directory)
+        super().__init__(command, server_environment(), directory / "log", cwd=directory, own_group=False)
+        self.directory = directory
         self.port = port
         self.health = health
 
@@ -94,7 +95,7 @@ class Server(ServerProcess):
     def wait_ready(self, seconds: float = START_TIMEOUT) -> None:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         deadline = time.monotonic() + seconds
-        while self.process.poll() is None and time.monotonic() < deadline:
+        while self.poll() is None and time.monotonic() < deadline:
             with suppress(OSError):
                 if self.health is None:
                     socket.create_connection(("127.0.0.1", self.port)).close()
@@ -102,7 +103,7 @@ class Server(ServerProcess):
                     opener.open(self.health, timeout=seconds).close()
                 return
             time.sleep(POLL_INTERVAL)
-        raise self.start_error(seconds)
+        raise failure_of(self, seconds)
 
 
 @dataclass(frozen=True)

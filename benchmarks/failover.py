@@ -46,7 +46,7 @@ TIMEOUT_SECONDS = 60.0
 
 def client_of(cluster: Deployment) -> AbstractAsyncContextManager[Client]:
     """Connect to the servers that are running."""
-    addresses = [server.address for server in cluster.servers if server.process.poll() is None]
+    addresses = [server.address for server in cluster.servers if server.poll() is None]
     options = Options(ack_timeout=TIMEOUT_SECONDS, connect_timeout=CONNECT_SECONDS, timeout=TIMEOUT_SECONDS)
     return connect(*addresses, options=options)
 

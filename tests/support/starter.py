@@ -229,19 +229,22 @@ class Child(Process):
         **_: Any,
     ) -> None:
         self.args = command
-        read = None
+        pipes: list[IO[Any] | None] = [None, None, None]
         with contextlib.ExitStack() as ours:
             files = []
             for number, given in enumerate((stdin, stdout, stderr)):
                 if given == subprocess.PIPE:
-                    assert number == 1, "only output is read"
-                    read, given = os.pipe()
+                    read, write = os.pipe()
+                    if number == 0:
+                        given, pipes[0] = read, os.fdopen(write, "wb")
+                    else:
+                        given, pipes[number] = write, os.fdopen(read, "r" if number == 1 else "rb")
                     ours.callback(os.close, given)
                 elif given == subprocess.DEVNULL:
                     given = ours.enter_context(open(os.devnull, "r+b", buffering=0))
                 files.append(number if given is None else given if isinstance(given, int) else given.fileno())
             pid = starter.fork(command[1:], dict(os.environ) if env is None else env, tuple(files))
-        super().__init__(pid, None if read is None else os.fdopen(read))
+        super().__init__(pid, stdin=pipes[0], stdout=pipes[1], stderr=pipes[2])
 
     def communicate(self, data: None = None, timeout: float | None = None) -> tuple[str | None, None]:
         """Wait for its end; returns its output if that is read."""

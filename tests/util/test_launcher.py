@@ -10,7 +10,8 @@ import trio
 from calls import TIMEOUT
 from harness import Nats, Server
 
-from liftbridge.util.launcher import ServerReadinessListener, ServerReadyNotification
+from liftbridge.util.launcher import ServerProcess, ServerReadinessListener, ServerReadyNotification
+from liftbridge.util.processes import guarded
 
 
 def test_server_reports_its_addresses_without_credentials(tmp_path):
@@ -34,10 +35,27 @@ def test_wait_ends_when_the_process_exits_or_time_is_up():
         assert readiness.wait(lambda: None, 0.01) is None
 
 
-async def test_async_wait_can_be_cancelled():
-    with ServerReadinessListener() as readiness, trio.move_on_after(0.01) as scope:
-        await readiness.wait_async(lambda: None, float("inf"))
+async def test_async_wait_can_be_cancelled(tmp_path):
+    server = ServerProcess([sys.executable, "-c", "input()"], {}, tmp_path / "log", lifeline=True)
+    server.start()
+    try:
+        with trio.move_on_after(0.01) as scope:
+            await server.wait_ready_async(float("inf"))
+    finally:
+        server.kill()
     assert scope.cancelled_caught
+
+
+def test_process_can_be_stopped_and_started_again(tmp_path):
+    command = guarded([sys.executable, "-c", "import os; print(os.environ['WORD'])"])
+    server = ServerProcess(command, {"WORD": "ran"}, tmp_path / "log", lifeline=True)
+    server.stop()  # before the first start, this does nothing
+    for _ in range(2):
+        server.start()
+        assert server.wait_ready(float("inf")) is None
+        assert (server.poll(), server.exit_requested) == (0, False)
+        server.stop()
+    assert (tmp_path / "log").read_text() == "ran\nran\n"
 
 
 def test_temporary_directory_may_be_too_long_for_a_socket(tmp_path, monkeypatch):

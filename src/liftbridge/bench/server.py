@@ -3,11 +3,14 @@
 The benchmark starts the real program `liftbridge` with an embedded NATS server as a child process, with a new
 data directory. NATS has the default limits of an embedded server, and uses loopback ports that the system
 chooses.
+
+Tests: tests/bench/test_bench_commands.py.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import tempfile
 import time
 from collections.abc import AsyncIterator, Mapping
@@ -15,23 +18,22 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 import trio
 
 from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.process import ServerProcess
 from liftbridge.net.nats.embedded import MAX_PENDING_BYTES, WRITE_DEADLINE_SECONDS
 from liftbridge.util.addresses import address_text
-from liftbridge.util.launcher import COMMAND, ServerReadinessListener, ServerReadyNotification
-from liftbridge.util.processes import OWN_GROUP
+from liftbridge.util.launcher import COMMAND, ServerProcess, ServerReadyNotification
+from liftbridge.util.processes import ChildProcess
 
 START_SECONDS = 30.0
 STOP_SECONDS = 20.0
 CALL_SECONDS = 60.0
 EXIT_NOTICE_SECONDS = 0.2
+LAST_LINES = 15
 # The cluster secret of benchmark servers, which listen only on the loopback interface.
 SECRET = "liftbridge-bench cluster"  # noqa: S105  # not confidential
 
@@ -117,8 +119,24 @@ async def own_cluster(sync: str, parent: Path, count: int) -> AsyncIterator[Serv
             yield replace(first.server, others=tuple(others))
 
 
+def server_environment() -> dict[str, str]:
+    """Return our environment without LIFTBRIDGE_*, which would silently change the measurement."""
+    return {key: value for key, value in os.environ.items() if not key.startswith("LIFTBRIDGE_")}
+
+
+def failure_of(process: ChildProcess, seconds: float = START_SECONDS) -> BenchError:
+    """Return the error for a server that has exited, or else is not ready after `seconds`."""
+    if (status := process.poll()) is None:
+        text = f"the server did not start within {seconds:.0f} s"
+    else:
+        text = f"the server exited unexpectedly with status {status}"
+    lines = process.log.read_text("utf-8", "replace").splitlines()[-LAST_LINES:] if process.log else []
+    tail = "its last lines:\n" + "\n".join(lines) if lines else "it printed nothing"
+    return BenchError(f"{text}; {tail}")
+
+
 class LiftbridgeProcess(ServerProcess):
-    """A Liftbridge server that chooses its ports at each start, and reports them when it is ready.
+    """A server for measurements, which chooses its ports at each start. Its output goes to the file `log`.
 
     Attributes:
         server: its addresses, once it is ready.
@@ -134,9 +152,12 @@ class LiftbridgeProcess(ServerProcess):
         sync: str,
         joins: str = "",
         more: Mapping[str, object] | None = None,
-        **options: Any,
+        *,
+        own_group: bool = False,
     ) -> None:
-        super().__init__(command(directory, sync, joins, more), directory, **options)
+        words = command(directory, sync, joins, more)
+        super().__init__(words, server_environment(), directory / "log", own_group=own_group)
+        self.directory = directory
         self._sync = sync
 
     @property
@@ -146,30 +167,32 @@ class LiftbridgeProcess(ServerProcess):
 
     def start(self) -> None:
         self._started = time.monotonic()
-        self._readiness = ServerReadinessListener()
-        self._spawn(self._readiness.environment)
+        super().start()
 
-    def wait_ready(self, seconds: float) -> None:
+    def wait_ready(self, seconds: float) -> ServerReadyNotification:
         """Block until the server serves clients. Raises BenchError."""
-        self._record_start(self._readiness.wait(self.process.poll, seconds), seconds)
+        return self._record_start(super().wait_ready(seconds), seconds)
 
-    async def wait_ready_async(self, seconds: float) -> None:
+    async def wait_ready_async(self, seconds: float) -> ServerReadyNotification:
         """Like `wait_ready`, for Trio."""
-        self._record_start(await self._readiness.wait_async(self.process.poll, seconds), seconds)
+        return self._record_start(await super().wait_ready_async(seconds), seconds)
 
-    def _record_start(self, ready: ServerReadyNotification | None, seconds: float) -> None:
+    def _record_start(self, ready: ServerReadyNotification | None, seconds: float) -> ServerReadyNotification:
         if ready is None:
-            raise self.start_error(seconds)
+            raise failure_of(self, seconds)
         self.start_seconds = time.monotonic() - self._started
         grpc = (ready.host, ready.port)
         nats = address(ready.nats[0], 4222)
         self.server = ServerUnderTest(
             grpc, nats, self._sync, self.pid, _nats_pid(self.directory), self.directory
         )
+        return ready
 
-    def kill(self) -> None:
-        super().kill()
-        self._readiness.close()
+    def watch(self) -> None:
+        """Block until the server exits. Raises BenchError unless `stop` or `kill` was the cause."""
+        self.wait()
+        if not self.exit_requested:
+            raise failure_of(self)
 
 
 @asynccontextmanager
@@ -182,7 +205,7 @@ async def run(
         BenchError: the server does not start, or exits during the block; the message has its last log lines.
     """
     # Use a separate process group, so that Ctrl-C does not stop the server before the load generator.
-    process = LiftbridgeProcess(directory, sync, joins, **OWN_GROUP)
+    process = LiftbridgeProcess(directory, sync, joins, own_group=True)
     in_thread = partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=trio.CapacityLimiter(2))
     process.start()
     try:

@@ -10,16 +10,14 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
 from collections.abc import Mapping
-from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from liftbridge.util.launcher import COMMAND, ServerReadinessListener
-from liftbridge.util.processes import OWN_GROUP, guarded
+from liftbridge.util.launcher import COMMAND, ServerProcess
+from liftbridge.util.processes import guarded
 from liftbridge.util.user_text import path_in
 
 _START_TIMEOUT = 60.0
@@ -58,10 +56,9 @@ class Server:
     def __init__(self, directory: Path, config: Mapping[str, Any] | None = None) -> None:
         self._directory = directory
         self._config = {**_CONFIG, **(config or {})}
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: ServerProcess | None = None
 
     def __enter__(self) -> Server:
-        self._readiness = ServerReadinessListener()
         try:
             self._start()
         except BaseException:
@@ -84,20 +81,13 @@ class Server:
         # Through PYTHONPATH, a server in another environment could import the client's package.
         excluded = _EXCLUDED_VARIABLES if program == COMMAND else (*_EXCLUDED_VARIABLES, "PYTHON")
         inherited = {name: text for name, text in os.environ.items() if not name.startswith(excluded)}
-        with log.open("wb") as output:
-            self._process = subprocess.Popen(
-                guarded([*program, *self._arguments()]),
-                stdin=subprocess.PIPE,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                bufsize=0,
-                env=inherited | self._readiness.environment,
-                **OWN_GROUP,
-            )
+        command = guarded([*program, *self._arguments()])
+        self._process = ServerProcess(command, inherited, log, lifeline=True)
+        self._process.start()
         # Import the client now, while the server is starting, because tests need it next and it
         # is slow to load.
         import_module("liftbridge.client.sync")
-        ready = self._readiness.wait(self._process.poll, _START_TIMEOUT)
+        ready = self._process.wait_ready(_START_TIMEOUT)
         if ready is None:
             logged = log.read_text(errors="replace")
             raise RuntimeError(f"the Liftbridge server for tests does not start; its output:\n{logged}")
@@ -114,16 +104,7 @@ class Server:
 
     def _stop(self) -> None:
         if self._process is not None:
-            self._process.terminate()
-            try:
-                self._process.wait(_STOP_TIMEOUT)
-            except subprocess.TimeoutExpired:
-                self._process.kill()
-                self._process.wait()
-            assert self._process.stdin is not None
-            with suppress(BrokenPipeError), self._process.stdin as guard:
-                guard.write(b"ended\n")  # otherwise the watchdog might kill a process that reuses the pid
-        self._readiness.close()
+            self._process.stop(_STOP_TIMEOUT)
         shutil.rmtree(self._directory, ignore_errors=True)
 
 

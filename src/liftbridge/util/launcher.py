@@ -1,7 +1,8 @@
 """Starts a server as a child process, and finds out when it is ready and on which addresses.
 
-The pytest fixture, the benchmark and `liftbridge dev --nodes` use it. The server reports its addresses over
-systemd's notification protocol (`broker/obs/notify.py`), so nothing depends on the text of its log.
+The pytest fixture, the benchmark and `liftbridge dev --nodes` all use `ServerProcess`. The server reports its
+addresses over systemd's notification protocol (`broker/obs/notify.py`), so nothing depends on the text of its
+log.
 
 Only the standard library is imported, so that the pytest fixture can start the server at once and import the
 client in the meantime.
@@ -18,6 +19,8 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+
+from liftbridge.util.processes import ChildProcess
 
 COMMAND = (sys.executable, "-m", "liftbridge.cli.main")
 
@@ -72,18 +75,6 @@ class ServerReadinessListener:
         finally:
             self._directory.cleanup()  # remove the socket path now, so that no file is left if we are killed
 
-    async def wait_async(
-        self, poll: Callable[[], int | None], seconds: float
-    ) -> ServerReadyNotification | None:
-        """Like `wait`, for Trio. It can be cancelled."""
-        import trio
-
-        def poll_unless_cancelled() -> int | None:
-            trio.from_thread.check_cancelled()
-            return trio.from_thread.run_sync(poll)
-
-        return await trio.to_thread.run_sync(self.wait, poll_unless_cancelled, seconds)
-
     def close(self) -> None:
         self._socket.close()
         self._directory.cleanup()
@@ -93,6 +84,38 @@ class ServerReadinessListener:
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+
+class ServerProcess(ChildProcess):
+    """A Liftbridge server as a child process, which reports its addresses at each start."""
+
+    _readiness: ServerReadinessListener | None = None
+
+    def start(self) -> None:
+        self._readiness = ServerReadinessListener()
+        self._environment |= self._readiness.environment
+        super().start()
+
+    def wait_ready(self, seconds: float) -> ServerReadyNotification | None:
+        """Block until the server is ready. Returns None if it exits first, or takes longer than `seconds`."""
+        assert self._readiness is not None, "it was never started"
+        return self._readiness.wait(self.poll, seconds)
+
+    async def wait_ready_async(self, seconds: float) -> ServerReadyNotification | None:
+        """Like `wait_ready`, for Trio. It can be cancelled."""
+        import trio
+
+        def poll_unless_cancelled() -> int | None:
+            trio.from_thread.check_cancelled()
+            return self.poll()
+
+        assert self._readiness is not None, "it was never started"
+        return await trio.to_thread.run_sync(self._readiness.wait, poll_unless_cancelled, seconds)
+
+    def kill(self) -> None:
+        super().kill()
+        if self._readiness is not None:
+            self._readiness.close()
 
 
 def _decode(message: str) -> ServerReadyNotification | None:

@@ -16,10 +16,10 @@ import logging
 import math
 import os
 import signal
-import subprocess
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import IO
 
 import trio
 
@@ -30,38 +30,30 @@ from liftbridge.broker.obs import logs
 from liftbridge.broker.services import ServerStartError, background
 from liftbridge.net.nats.embedded import EmbeddedNats
 from liftbridge.util.durable_files import make_directory
-from liftbridge.util.launcher import COMMAND, ServerReadinessListener
-from liftbridge.util.processes import OWN_GROUP
+from liftbridge.util.launcher import COMMAND, ServerProcess
 
 RESTART_DELAY = 10.0
 """Seconds until a server that has exited is restarted. This leaves time for its partitions to fail over."""
 
 
 @dataclass
-class ServerProcess:
-    """A supervised server. `process` is the child process that was most recently started for it.
+class SupervisedServer:
+    """A server of the cluster.
 
     `up` is set once the server has become ready, or once it is clear that it never will. In the second case,
     `port` stays 0.
     """
 
     name: str
-    file: Path
-    process: trio.Process | None = None
-    readiness: ServerReadinessListener | None = None
+    process: ServerProcess
     port: int = 0
     up: trio.Event = field(default_factory=trio.Event)
-
-    def close(self) -> None:
-        """Close the readiness channel of the last child process, which has exited."""
-        if self.readiness is not None:
-            self.readiness.close()
 
 
 async def supervise(
     options: DevServerSettings,
     log: Callable[[str], None],
-    started: Callable[[Sequence[ServerProcess], str], None],
+    started: Callable[[Sequence[SupervisedServer], str], None],
 ) -> None:
     """Run the servers until SIGINT or SIGTERM. A second signal kills them.
 
@@ -88,7 +80,6 @@ async def supervise(
         program=nats.embedded_program,
         withheld=SECRET_VARIABLES,
     )
-    environment = {**os.environ, "LIFTBRIDGE_CLUSTERING_SECRET": options.secret}
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
         async with background() as serving, trio.open_nursery() as reading:
             url = url or await serving.start(embedded.run)
@@ -96,7 +87,7 @@ async def supervise(
             try:
                 async with background() as running:
                     for member in members:
-                        running.start_soon(_keep_running, member, environment, reading, log)
+                        running.start_soon(_keep_running, member, reading, log)
                     running.start_soon(announce, url)
                     await anext(signals)
             finally:
@@ -104,11 +95,9 @@ async def supervise(
                     async with background() as impatient:
                         impatient.start_soon(_kill_at_signal, signals, members)
                         await _stop(members)
-                    for member in members:
-                        member.close()
 
 
-def _prepare_server(options: DevServerSettings, number: int, nats: str) -> ServerProcess:
+def _prepare_server(options: DevServerSettings, number: int, nats: str) -> SupervisedServer:
     place = directory(options.data_dir, number)
     make_directory(place)
     file = place / "dev.json"  # valid JSON is also valid YAML
@@ -117,32 +106,24 @@ def _prepare_server(options: DevServerSettings, number: int, nats: str) -> Serve
     config.pop("nats.embedded.config", None)
     config.pop("nats.embedded.program", None)
     file.write_text(json.dumps(config))
-    return ServerProcess(f"server{number}", file)
+    environment = {**os.environ, "LIFTBRIDGE_CLUSTERING_SECRET": options.secret}
+    # In a process group of its own, it gets no Ctrl-C, so the supervisor can stop the servers in order.
+    process = ServerProcess([*COMMAND, "dev", "--member", str(file)], environment, log=None, lifeline=True)
+    return SupervisedServer(f"server{number}", process)
 
 
-async def _keep_running(
-    member: ServerProcess, environment: dict[str, str], reading: trio.Nursery, log: Callable[[str], None]
-) -> None:
+async def _keep_running(member: SupervisedServer, reading: trio.Nursery, log: Callable[[str], None]) -> None:
     """Run a server and restart it whenever it exits, unless it was removed from the cluster.
 
     Raises ServerStartError if the first start fails.
     """
+    process = member.process
     while True:
-        member.close()
-        readiness = member.readiness = ServerReadinessListener()
-        process = member.process = await trio.lowlevel.open_process(
-            [*COMMAND, "dev", "--member", str(member.file)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.PIPE,
-            env=environment | readiness.environment,
-            **OWN_GROUP,  # Ctrl-C reaches only the supervisor, which stops the servers in order
-        )
-        assert process.stderr is not None
+        process.start()
         reading.start_soon(_forward_log, member.name, process.stderr, log)
-        ready = await readiness.wait_async(process.poll, math.inf)
+        ready = await process.wait_ready_async(math.inf)
         if ready is None:
-            if await process.wait() == ExitStatus.NOT_ACCEPTED:
+            if process.poll() == ExitStatus.NOT_ACCEPTED:
                 log(f"{member.name} is no longer a member of the cluster and is not restarted")
                 member.up.set()
                 return
@@ -152,30 +133,36 @@ async def _keep_running(
             raise ServerStartError(f"{member.name} failed to start; its log above shows why")
         member.port = ready.port
         member.up.set()
-        await process.wait()
+        await _in_own_thread(process.wait)
+        process.kill()  # releases its pipes
         log(f"{member.name} has exited and will be restarted in {RESTART_DELAY:.0f} s")
         await trio.sleep(RESTART_DELAY)
 
 
-async def _forward_log(name: str, stream: trio.abc.ReceiveStream, log: Callable[[str], None]) -> None:
+async def _forward_log(name: str, pipe: IO[bytes], log: Callable[[str], None]) -> None:
     """Pass each line that a server logs to `log`, prefixed with the server's name."""
     pending = b""
-    async for chunk in stream:
-        *lines, pending = (pending + chunk).split(b"\n")
-        for line in lines:
-            log(f"{name}  {line.decode(errors='backslashreplace')}")
+    with pipe:
+        stream = trio.lowlevel.FdStream(os.dup(pipe.fileno()))
+    async with stream:
+        async for chunk in stream:
+            *lines, pending = (pending + chunk).split(b"\n")
+            for line in lines:
+                log(f"{name}  {line.decode(errors='backslashreplace')}")
 
 
-async def _stop(members: Sequence[ServerProcess]) -> None:
+async def _stop(members: Sequence[SupervisedServer]) -> None:
     """Stop the servers one at a time in reverse order, so that each can transfer its leaderships."""
     for member in reversed(members):
-        if member.process is not None and member.process.poll() is None:
-            member.process.terminate()
-            await member.process.wait()
+        await _in_own_thread(member.process.stop)
 
 
-async def _kill_at_signal(signals: AsyncIterator[int], members: Sequence[ServerProcess]) -> None:
+async def _kill_at_signal(signals: AsyncIterator[int], members: Sequence[SupervisedServer]) -> None:
     async for _ in signals:
         for member in members:
-            if member.process is not None:
-                member.process.kill()
+            member.process.kill()
+
+
+async def _in_own_thread(wait: Callable[[], None]) -> None:
+    """Wait for a process, without occupying one of Trio's limited number of threads."""
+    await trio.to_thread.run_sync(wait, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))

@@ -26,7 +26,7 @@ from liftbridge.cli.common.parsing import CommandParser
 from liftbridge.cli.common.session import completes
 
 if TYPE_CHECKING:
-    from liftbridge.admin.dev.supervisor import ServerProcess
+    from liftbridge.admin.dev.supervisor import SupervisedServer
     from liftbridge.broker.app import ServerAddresses
 
 
@@ -167,7 +167,7 @@ def _run_member(file: str) -> int:
     return run_server(file, {})
 
 
-def _welcome_cluster(options: argparse.Namespace, members: Sequence[ServerProcess], nats: str) -> None:
+def _welcome_cluster(options: argparse.Namespace, members: Sequence[SupervisedServer], nats: str) -> None:
     """Start the console, and print the servers' addresses and some commands to try."""
     from liftbridge.admin.dev.supervisor import RESTART_DELAY
 
@@ -175,7 +175,7 @@ def _welcome_cluster(options: argparse.Namespace, members: Sequence[ServerProces
     liftbridge = _program()
     server = "" if members[0].port == 9292 else f" --server 127.0.0.1:{members[0].port}"
     replicas = f"--replication-factor {len(members)} --min-isr 2"
-    pids = [member.process.pid for member in members if member.process is not None]
+    pids = [member.process.pid for member in members]
     served = "\n".join(
         f"    {member.name}  127.0.0.1:{member.port}  process {pid}"
         for member, pid in zip(members, pids, strict=True)
