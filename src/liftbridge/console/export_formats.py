@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-from liftbridge.admin.export.formulas import FORMULA_SIGNS, escape_formulas
+from liftbridge.admin.export.formulas import escape_formulas, escape_formulas_in_json
 from liftbridge.admin.formatting import as_json, message_document
 from liftbridge.client import Message
 from liftbridge.util.formatting import counted, time_as_text
@@ -38,7 +38,6 @@ COLUMNS = (
     "value_bytes",
 )
 _EXCEL_CELL_LIMIT = 32_767  # characters
-_SIGN_AFTER_COMMA = re.compile(rf'(,[ "]*)({FORMULA_SIGNS})')
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
@@ -90,7 +89,9 @@ class CsvFormat:
             escape_formulas(message.subject, self._separator),
             key,
             value,
-            self._json(headers) if headers else "",
+            escape_formulas_in_json(json.dumps(headers, ensure_ascii=False), self._separator)
+            if headers
+            else "",
             key_bytes,
             value_bytes,
         )
@@ -111,13 +112,6 @@ class CsvFormat:
         shown = "" if _CONTROL.search(text) else escape_formulas(text, self._separator)
         # The `base64:` prefix keeps a spreadsheet from reading the cell as a formula or a number.
         return shown, "" if shown.encode() == data else f"base64:{base64.b64encode(data).decode()}"
-
-    def _json(self, headers: object) -> str:
-        """Encode headers as JSON, using JSON escapes for characters that could start a formula."""
-        text = json.dumps(headers, ensure_ascii=False).replace(";", "\\u003b")
-        if self._separator == ",":
-            return text
-        return _SIGN_AFTER_COMMA.sub(lambda found: f"{found[1]}\\u{ord(found[2]):04x}", text)
 
     def _line(self, cells: Sequence[str]) -> str:
         self._text.seek(0)

@@ -138,27 +138,31 @@ def _write_rows(
     import pyarrow as pa
     from pyarrow import csv, parquet
 
-    from liftbridge.admin.export.table_csv import SafeCsvWriter
+    from liftbridge.admin.export.table_formulas import FormulaEscaper
 
     form = options.format
     rows = 0
     with pa.RecordBatchReader.from_stream(table) as batches:
+        escaper = None
+        if form == "csv" and not options.exact:
+            escaper = FormulaEscaper(batches.schema, options.base64_columns)
         with gate.passing():
             if form == "parquet":
                 writer = parquet.ParquetWriter(gate, batches.schema, compression="zstd")
-            elif form == "csv" and not options.exact:
-                writer = SafeCsvWriter(gate, batches.schema, options.base64_columns)
+            elif form == "csv":
+                writer = csv.CSVWriter(gate, escaper.schema if escaper else batches.schema)
             else:
-                writer = (csv.CSVWriter if form == "csv" else pa.ipc.new_file)(gate, batches.schema)
+                writer = pa.ipc.new_file(gate, batches.schema)
         for group in _row_groups(batches, _ROW_GROUP_BYTES if form == "parquet" else 0):
+            part = pa.Table.from_batches(group)
             with gate.passing():
-                writer.write_table(pa.Table.from_batches(group))
+                writer.write_table(escaper.escaped(part) if escaper else part)
             rows += sum(map(len, group))
         with gate.passing():
             writer.close()
-    if isinstance(writer, SafeCsvWriter) and writer.changed:
+    if escaper and escaper.changed:
         warn(
-            f"{counted(writer.changed, 'cell')} got an apostrophe, so that spreadsheets see no formula; "
+            f"{counted(escaper.changed, 'cell')} got an apostrophe, so that spreadsheets see no formula; "
             "--exact leaves it out"
         )
     return rows
