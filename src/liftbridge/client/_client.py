@@ -28,8 +28,7 @@ from liftbridge.client._groups.inbox import PartitionCallback
 from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._publish.publisher import Publisher
-from liftbridge.client._publish.sender import UnarySender
-from liftbridge.client._publish.single import refusal_of
+from liftbridge.client._publish.single import UnarySender, refusal_of
 from liftbridge.client._queues.delays import DeliverAt, delayed
 from liftbridge.client._queues.methods import ClientWorkQueueMixin
 from liftbridge.client._streams.existing_stream import check_existing_stream

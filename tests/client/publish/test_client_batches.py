@@ -20,9 +20,8 @@ from liftbridge.client import sync
 from liftbridge.client._publish import dispatcher
 from liftbridge.client._publish.calls import PublishCall
 from liftbridge.client._publish.encoding import RequestEncoder
-from liftbridge.client._publish.outbox import Outbox
+from liftbridge.client._publish.outbox import Outbox, PublisherSettings
 from liftbridge.client._publish.producers import PartitionSendQueue
-from liftbridge.client._publish.state import PublisherSettings
 from liftbridge.client._publish.timeouts import AckTimeouts
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame

@@ -1,7 +1,7 @@
 """Sending of a publisher's messages, each on the call that suits it.
 
 The main call goes to any server. Messages with sequence numbers use a call to their partition's leader
-instead, as long as that works (`leader_calls.py`).
+instead, as long as that works (`calls.py`).
 
 The server reports a rejected message by its correlation id and keeps the call open. A request above its size
 limit, however, ends the whole call, and all messages in flight lose their acks. A large message that is
@@ -20,15 +20,13 @@ import anyio
 import anyio.lowlevel
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._publish.calls import PublishCall
+from liftbridge.client._publish.calls import LeaderPublishCallPool, MainCallState, PublishCall
 from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.future import PublishFuture
-from liftbridge.client._publish.leader_calls import LeaderPublishCallPool
-from liftbridge.client._publish.outbox import Outbox
-from liftbridge.client._publish.partition_choice import PartitionChooser
+from liftbridge.client._publish.outbox import Outbox, PublisherSettings
+from liftbridge.client._publish.partitioners import PartitionChooser
 from liftbridge.client._publish.producers import PartitionSendQueue
 from liftbridge.client._publish.single import publish_one
-from liftbridge.client._publish.state import MainCallState, PublisherSettings
 from liftbridge.client._publish.timeouts import AckTimeouts
 from liftbridge.client.errors import Reason, RpcError
 from liftbridge.client.values import AckPolicy

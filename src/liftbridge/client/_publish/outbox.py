@@ -10,18 +10,30 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable
+from dataclasses import dataclass
 from itertools import chain
 
-from liftbridge.client._publish.failures import UnawaitedFailures
 from liftbridge.client._publish.fire_and_forget import FireAndForgetTracker
-from liftbridge.client._publish.future import BatchAcks, PublishFuture
+from liftbridge.client._publish.future import BatchAcks, PublishFuture, UnawaitedFailures
 from liftbridge.client._publish.producers import PartitionSendQueue
 from liftbridge.client._publish.single import lost_ack, unknown_outcome
-from liftbridge.client._publish.state import PublisherSettings
 from liftbridge.client._util.background import current_clock
 from liftbridge.client.errors import LiftbridgeError, RpcError
-from liftbridge.client.values import Ack
+from liftbridge.client.options import Options
+from liftbridge.client.values import Ack, AckPolicy
 from liftbridge.util.wakeup import Wakeup
+
+
+@dataclass(frozen=True, slots=True)
+class PublisherSettings:
+    """The arguments of `Client.publisher`, with the defaults filled in."""
+
+    stream: str
+    options: Options
+    policy: AckPolicy
+    ack_timeout: float
+    retry_timeout: float
+    at_least_once: bool
 
 
 class Outbox:

@@ -17,15 +17,13 @@ import anyio
 from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._publish.calls import PublishCall
+from liftbridge.client._publish.calls import LeaderPublishCallPool, MainCallState, PublishCall
 from liftbridge.client._publish.dispatcher import Dispatcher
 from liftbridge.client._publish.encoding import RequestEncoder
-from liftbridge.client._publish.leader_calls import LeaderPublishCallPool
-from liftbridge.client._publish.outbox import Outbox
-from liftbridge.client._publish.partition_choice import PartitionChooser
+from liftbridge.client._publish.outbox import Outbox, PublisherSettings
+from liftbridge.client._publish.partitioners import PartitionChooser
 from liftbridge.client._publish.responses import ResponseHandler
 from liftbridge.client._publish.single import lost_ack
-from liftbridge.client._publish.state import MainCallState, PublisherSettings
 from liftbridge.client._publish.timeouts import AckTimeouts
 from liftbridge.client._util.background import protected
 from liftbridge.client.errors import (

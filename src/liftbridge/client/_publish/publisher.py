@@ -24,11 +24,9 @@ from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
-from liftbridge.client._publish.outbox import Outbox
-from liftbridge.client._publish.partition_choice import PartitionChooser
-from liftbridge.client._publish.partitioners import Partitioner
+from liftbridge.client._publish.outbox import Outbox, PublisherSettings
+from liftbridge.client._publish.partitioners import PartitionChooser, Partitioner
 from liftbridge.client._publish.pipeline import PublishPipeline
-from liftbridge.client._publish.state import PublisherSettings
 from liftbridge.client._util.background import protected
 from liftbridge.client.errors import ClientClosedError, Reason, UnknownOutcomeError
 from liftbridge.client.options import Options

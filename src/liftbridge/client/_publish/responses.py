@@ -12,10 +12,10 @@ import anyio.lowlevel
 
 from liftbridge.client._connections.retries import is_temporary
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._publish.calls import PublishCall
+from liftbridge.client._publish.calls import MainCallState, PublishCall
 from liftbridge.client._publish.future import BatchAcks, PublishFuture
-from liftbridge.client._publish.outbox import Outbox
-from liftbridge.client._publish.partition_choice import PartitionChooser
+from liftbridge.client._publish.outbox import Outbox, PublisherSettings
+from liftbridge.client._publish.partitioners import PartitionChooser
 from liftbridge.client._publish.single import (
     STALE_PARTITION_STATUSES,
     final_error,
@@ -23,7 +23,6 @@ from liftbridge.client._publish.single import (
     may_have_stored,
     unknown_outcome,
 )
-from liftbridge.client._publish.state import MainCallState, PublisherSettings
 from liftbridge.client._publish.timeouts import AckTimeouts
 from liftbridge.client.errors import (
     IncorrectOffsetError,
