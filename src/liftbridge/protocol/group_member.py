@@ -1,6 +1,6 @@
 """A member of a consumer group, as a state machine without I/O.
 
-The Python `Consumer` and the server's `Consume` call each drive it with their own calls and clock:
+`group_loop.py` drives it for the Python `Consumer` and for the server's `Consume` call. In outline:
 
     member.on_joined(join(...))
     while True:
@@ -34,7 +34,6 @@ from liftbridge.protocol.group_partitions import OwnedPartition, Position, Tenur
 from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
 
 HEARTBEAT_FRACTION = 0.3  # the interval of heartbeats as a fraction of the time for which they are valid
-MIN_HEARTBEAT_INTERVAL = 0.01
 RETRY_DELAY = 2.0
 BATCH_BYTES = 256 * 1024
 # Limits concurrent subscribes and cursor calls. Thousands at once would queue up until they time out.

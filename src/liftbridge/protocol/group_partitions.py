@@ -71,7 +71,7 @@ class OwnedPartition:
     has_own_start: bool = False
     """Whether the program has supplied the start position."""
     stop_reading: Callable[[], None] = lambda: None
-    """Set by the driver, and called when the partition is revoked."""
+    """Called when the partition is revoked. `MemberLoop` sets it to cancel its `_read`."""
 
     @property
     def key(self) -> tuple[str, int]:

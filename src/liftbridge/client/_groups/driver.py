@@ -1,4 +1,4 @@
-"""Drives a group member (`protocol/group_member.py`) for a `Consumer`, with a task for each partition.
+"""The group member of a `Consumer`: the calls and waits of its loop (`protocol/group_loop.py`).
 
 Invariant: a partition is released, or read again, only after the program has finished with it.
 
@@ -14,7 +14,6 @@ from collections.abc import Iterable
 from datetime import datetime
 
 import anyio
-import anyio.abc
 
 from liftbridge.client._connections.retries import is_temporary
 from liftbridge.client._groups.inbox import Inbox
@@ -36,13 +35,14 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import DefaultSeconds
 from liftbridge.client.values import StartPosition, Timestamp, nanoseconds_of
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.group_member import MIN_HEARTBEAT_INTERVAL, RETRY_DELAY, Member, Recovery
+from liftbridge.protocol.group_loop import MemberLoop
+from liftbridge.protocol.group_member import RETRY_DELAY, Member, Recovery
 from liftbridge.protocol.group_partitions import OwnedPartition, Tenure
 
 logger = logging.getLogger("liftbridge.client")
 
 
-class MemberDriver:
+class MemberDriver(MemberLoop[RpcError]):
     """A member between `join` and `leave`, which works while `run` does.
 
     Attributes:
@@ -53,17 +53,18 @@ class MemberDriver:
         self._settings = settings
         self._inbox = inbox
         start = _encoded("new" if settings.start is None else settings.start)
-        self.member = Member(
+        member = Member(
             settings.group, settings.consumer, secrets.token_urlsafe(12), start, settings.handover_timeout
         )
+        # Behind a proxy, a longer wait would look like a frozen server.
+        max_wait = settings.options.keepalive_timeout / 4
+        super().__init__(member, settings.router.tasks.now, RpcError, max_wait)
         self.membership = GroupMembershipClient(
             settings.router, settings.options.timeout, self.member, settings.streams
         )
         self.reader = PartitionReader(settings, self.member, inbox)
         self.begun = anyio.Event()
         self._starts_at_end = start.position in (api_pb2.NEW_ONLY, api_pb2.LATEST)
-        self._now = settings.router.tasks.now
-        self._waiting = anyio.CancelScope()
         self._has_stopped = False
         self._seen_steps = -1  # the last value of `Inbox.steps`
         self._blocked_deadline = math.inf
@@ -104,7 +105,7 @@ class MemberDriver:
                 if self._settings.checkpoint_interval > 0:
                     tasks.start_soon(protected(self._checkpoints))
                 await self.reader.find_unread_streams()
-                await self._poll(tasks)
+                await self._run_heartbeats(lambda work: tasks.start_soon(protected(work)))
                 tasks.cancel_scope.cancel()
         finally:
             self._has_stopped = True
@@ -162,48 +163,41 @@ class MemberDriver:
 
     # Membership.
 
-    async def _poll(self, tasks: anyio.abc.TaskGroup) -> None:
-        while True:
-            self._inbox.rotate()
-            await self._check_program()
-            retries_now = False
-            try:
-                await self._heartbeat(tasks)
-            except ConsumerFencedError as error:
-                self.reader.failure = error
-                return
-            except RpcError as error:
-                retries_now = await self._recover(error)
-            if not (retries_now or self._starts_at_end):
-                self.begun.set()
-            await anyio.sleep(MIN_HEARTBEAT_INTERVAL)
-            if not (retries_now or self.member.has_released):
-                with anyio.CancelScope() as self._waiting:
-                    await anyio.sleep(self.member.heartbeat_pause)
+    async def _before_heartbeat(self) -> None:
+        self._inbox.rotate()
+        await self._check_program()
 
-    async def _heartbeat(self, tasks: anyio.abc.TaskGroup) -> None:
-        """Send a heartbeat, and apply the answer. Raises RpcError."""
-        sent = self._now()
-        # Behind a proxy, a longer wait would look like a frozen server.
-        request = self.member.next_heartbeat(sent, self._settings.options.keepalive_timeout / 4)
-        with anyio.CancelScope() as scope:
-            if request.waitMs:
-                self._waiting = scope
-            response = await self.membership.heartbeat(request)
-            held = [owned for owned in self.member.owned.values() if not owned.lost]
-            for owned in self.member.on_assignment(response, sent, self._now()):
-                reading = anyio.CancelScope()
-                owned.stop_reading = reading.cancel
-                tasks.start_soon(protected(self._own), owned, reading)
-            if lost := [owned for owned in held if owned.lost]:
-                logger.warning("consumer %s: %s", self.member.consumer, _loss_error(lost[0]).message)
-            if not self.member.assignment.start_pending:
-                self.begun.set()
-            self.reader.on_assignment(self.member.assignment.granted)
-            self._inbox.on_change()
+    async def _send_heartbeat(
+        self, request: api_pb2.FetchConsumerGroupAssignmentsRequest
+    ) -> api_pb2.FetchConsumerGroupAssignmentsResponse:
+        return await self.membership.heartbeat(request)
 
-    async def _recover(self, error: RpcError) -> bool:
-        """Handle a failed heartbeat, and return whether to send the next one at once."""
+    def _on_assignment(
+        self, response: api_pb2.FetchConsumerGroupAssignmentsResponse, sent: float
+    ) -> list[OwnedPartition]:
+        member = self.member
+        held = [owned for owned in member.owned.values() if not owned.lost]
+        granted = member.on_assignment(response, sent, self._now())
+        if lost := [owned for owned in held if owned.lost]:
+            logger.warning("consumer %s: %s", member.consumer, _loss_error(lost[0]).message)
+        if not (member.assignment.start_pending and self._starts_at_end):
+            self.begun.set()
+        self.reader.on_assignment(member.assignment.granted)
+        self._inbox.on_change()
+        return granted
+
+    async def _recover(self, error: RpcError) -> float | None:
+        if isinstance(error, ConsumerFencedError):
+            self.reader.failure = error
+            return None
+        if await self._diagnose(error):
+            return 0.0
+        if not self._starts_at_end:
+            self.begun.set()
+        return self.member.heartbeat_pause
+
+    async def _diagnose(self, error: RpcError) -> bool:
+        """Find out why a heartbeat has failed, and return whether to send the next one at once."""
         member = self.member
         try:
             recovery = await self.membership.diagnose(error)
@@ -245,27 +239,6 @@ class MemberDriver:
 
     # Partitions.
 
-    async def _own(self, owned: OwnedPartition, reading: anyio.CancelScope) -> None:
-        """Read a partition until it is revoked, and hand it over. If it stays assigned, it starts again."""
-        with reading:
-            await self._read(owned)
-        owned.revoke()
-        if self.member.cooperative:
-            await self._inbox.revoke(owned)
-            while not owned.lost and not await self._store_last(owned):  # noqa: ASYNC110 (a retry)
-                await anyio.sleep(RETRY_DELAY)
-        else:
-            # The next owner does not wait for a release, so a late position would overwrite a newer one.
-            with anyio.move_on_after(self._settings.handover / 2):
-                await self._inbox.revoke(owned)
-            with anyio.move_on_after(self._settings.handover / 2):
-                await self._store_last(owned)
-            owned.revoke(Tenure.LOST)
-            await self._inbox.revoke(owned)
-        self.reader.finished.discard(owned)
-        self.member.release(owned)
-        self._waiting.cancel()
-
     async def _read(self, owned: OwnedPartition) -> None:
         try:
             await self.reader.read(owned)
@@ -283,6 +256,21 @@ class MemberDriver:
             self.reader.failure = self.failure or error
             self._inbox.on_change()
             await anyio.sleep_forever()  # the program may still handle what was delivered
+
+    async def _hand_over(self, owned: OwnedPartition) -> None:
+        if self.member.cooperative:
+            await self._inbox.revoke(owned)
+            while not owned.lost and not await self._store_last(owned):  # noqa: ASYNC110 (a retry)
+                await anyio.sleep(RETRY_DELAY)
+        else:
+            # The next owner does not wait for a release, so a late position would overwrite a newer one.
+            with anyio.move_on_after(self._settings.handover / 2):
+                await self._inbox.revoke(owned)
+            with anyio.move_on_after(self._settings.handover / 2):
+                await self._store_last(owned)
+            owned.revoke(Tenure.LOST)
+            await self._inbox.revoke(owned)
+        self.reader.finished.discard(owned)
 
     async def _store_last(self, owned: OwnedPartition) -> bool:
         """Store the position of a revoked partition. Return False if that should be retried."""

@@ -1,4 +1,4 @@
-"""Drives the member of one `Consume` call: its heartbeats, handovers and checkpoints, and its end.
+"""The member of one `Consume` call: its part of the loop (`protocol/group_loop.py`), checkpoints and end.
 
 The client may work on its records for `timeoutMs` after its last commit, and may not notice before then that
 the call has ended. The member therefore leaves its group only if the client has no records or has exceeded
@@ -30,7 +30,8 @@ from liftbridge.net.rpc.errors import reason_of
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import ConsumeRequest, ConsumeResponse
 from liftbridge.protocol.filters import SubscriptionFilter
-from liftbridge.protocol.group_member import MIN_HEARTBEAT_INTERVAL, RETRY_DELAY, Recovery
+from liftbridge.protocol.group_loop import MemberLoop
+from liftbridge.protocol.group_member import RETRY_DELAY, Recovery
 from liftbridge.protocol.group_partitions import OwnedPartition, Tenure
 from liftbridge.protocol.group_window import WorkWindow
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -60,7 +61,7 @@ def stopping_error() -> RpcFailedError:
     return rpc_error(Reason.UNAVAILABLE, "the server is stopping; call again with the same consumerId")
 
 
-class ConsumeCall:
+class ConsumeCall(MemberLoop[RpcFailedError]):
     """One call.
 
     Attributes:
@@ -76,6 +77,7 @@ class ConsumeCall:
         ticker: Ticker,
         cluster: ClusterCalls,
     ) -> None:
+        super().__init__(cluster.member, trio.current_time, RpcFailedError)
         self.ended = trio.Event()
         self._settings = settings
         self._filter = only
@@ -83,10 +85,9 @@ class ConsumeCall:
         self._leases = leases
         self._ticker = ticker
         self._cluster = cluster
-        self._member = cluster.member
         self._timeout = settings.timeoutMs / 1000 or DEFAULT_TIMEOUT
         window = WorkWindow(self._timeout, settings.maxUncommitted)
-        self._responses = ResponseQueue(cluster.request, self._member, window)
+        self._responses = ResponseQueue(cluster.request, self.member, window)
         # One write at a time, because an older position must not overwrite a newer one.
         self._storing = CoalescedCall(self._store_changed)
         self._failure: RpcFailedError | None = None
@@ -94,7 +95,7 @@ class ConsumeCall:
         self._awaits_reconnect = False
         self._has_closed = False  # the client has closed its side, and handles no more records
         self._changed = Wakeup()
-        self._waiting_heartbeat = trio.CancelScope()
+        self._announced: set[OwnedPartition] = set()  # those whose revocation the client has to commit
 
     def drain(self, timeout: float) -> None:
         """End the call because the server stops, after waiting up to `timeout` for the client's commits."""
@@ -127,7 +128,7 @@ class ConsumeCall:
             raise self._failure
 
     async def _join(self) -> None:
-        member = self._member
+        member = self.member
         groups = self._groups
         try:
             group = await groups.join(
@@ -146,20 +147,13 @@ class ConsumeCall:
             if error.code is Reason.INTERNAL:  # there is no controller, or the outcome is unknown
                 raise rpc_error(Reason.UNAVAILABLE, f"{error.text}; call again") from error
             raise
-        response = api_pb2.JoinConsumerGroupResponse(
-            coordinator=group.coordinator,
-            epoch=group.epoch,
-            consumerTimeout=groups.consumer_timeout,
-            coordinatorTimeout=groups.coordinator_timeout,
-            cooperative=True,
-        )
-        member.on_joined(response, trio.current_time())
+        member.on_joined(groups.join_response(group, member.consumer), trio.current_time())
 
     async def _run_member(self, requests: AsyncIterator[ConsumeRequest]) -> None:
         has_left = False
         try:
             async with trio.open_nursery() as tasks:
-                tasks.start_soon(self._send_heartbeats)
+                tasks.start_soon(self._keep_membership)
                 tasks.start_soon(self._store_checkpoints)
                 tasks.start_soon(self._watch, tasks.cancel_scope)
                 self._cluster.request.inlet.inline_handler = self._responses.take_commits
@@ -181,7 +175,7 @@ class ConsumeCall:
 
     async def _watch(self, member_tasks: trio.CancelScope) -> None:
         """Have heartbeats sent to the client, and cancel the member when the call has to end."""
-        with trio.move_on_after(self._member.lease_duration):
+        with trio.move_on_after(self.member.lease_duration):
             await self._changed.wait()  # for the first assignment
         self._on_tick()
         self._ticker.add(self._on_tick)
@@ -193,10 +187,10 @@ class ConsumeCall:
 
     def _on_tick(self) -> None:
         """Send an idle client a heartbeat, and have any other call checked."""
-        has_lease = self._member.has_lease(trio.current_time())
+        has_lease = self.member.has_lease(trio.current_time())
         if self._failure is not None or self._responses.waiting_since is not None or not has_lease:
             self._changed.set()
-        elif not self._member.assignment.start_pending:
+        elif not self.member.assignment.start_pending:
             self._responses.add(ConsumeResponse(kind=ConsumeResponse.HEARTBEAT))
 
     async def _wait_for_end(self) -> None:
@@ -211,7 +205,7 @@ class ConsumeCall:
                     "response, or raise timeoutMs",
                 )
                 break
-            if not self._member.has_lease(now):
+            if not self.member.has_lease(now):
                 text = "this server cannot reach the group's coordinator; call again"
                 self._fail(rpc_error(Reason.UNAVAILABLE, text), 0)
                 break
@@ -238,7 +232,7 @@ class ConsumeCall:
         """Store the commits of a call that ends early, and leave if that is safe."""
         if self._is_replaced:
             return
-        member = self._member
+        member = self.member
         cause = "its call has broken" if self._failure is None else self._failure.status.status_message
         with trio.CancelScope(deadline=trio.current_time() + _CLEANUP_TIMEOUT, shield=True):
             await self._store_all()
@@ -256,7 +250,7 @@ class ConsumeCall:
             )
 
     async def _leave(self, cause: str = "") -> None:
-        member = self._member
+        member = self.member
         try:
             await self._groups.leave(member.group, member.consumer, member.instance, cause=cause)
         except MetadataError as error:
@@ -267,38 +261,30 @@ class ConsumeCall:
 
     # Membership.
 
-    async def _send_heartbeats(self) -> None:
+    async def _keep_membership(self) -> None:
         async with trio.open_nursery() as partitions:
-            while True:
-                pause = 0.0
-                try:
-                    for owned in await self._heartbeat():
-                        reading = trio.CancelScope()
-                        owned.stop_reading = reading.cancel
-                        partitions.start_soon(self._own, owned, reading)
-                except RpcFailedError as error:
-                    pause = await self._recover(error)
-                await trio.sleep(MIN_HEARTBEAT_INTERVAL + pause)
+            await self._run_heartbeats(partitions.start_soon)
 
-    async def _heartbeat(self) -> list[OwnedPartition]:
-        member = self._member
-        with trio.CancelScope() as self._waiting_heartbeat:
-            await self._leases.hold(member)
-        sent = trio.current_time()
-        request = member.next_heartbeat(sent)
-        with trio.CancelScope() as scope:
-            if request.waitMs:
-                self._waiting_heartbeat = scope
-            response = await self._cluster.heartbeat(request)
-            if not member.has_lease(trio.current_time()):
-                self._changed.set()
-                self._responses.room.set()
-            return member.on_assignment(response, sent, trio.current_time())
-        return []
+    async def _before_heartbeat(self) -> None:
+        with self._until_release():
+            await self._leases.hold(self.member)
+
+    async def _send_heartbeat(
+        self, request: api_pb2.FetchConsumerGroupAssignmentsRequest
+    ) -> api_pb2.FetchConsumerGroupAssignmentsResponse:
+        return await self._cluster.heartbeat(request)
+
+    def _on_assignment(
+        self, response: api_pb2.FetchConsumerGroupAssignmentsResponse, sent: float
+    ) -> list[OwnedPartition]:
+        now = trio.current_time()
+        if not self.member.has_lease(now):  # sending has paused, and resumes with the new lease
+            self._changed.set()
+            self._responses.room.set()
+        return self.member.on_assignment(response, sent, now)
 
     async def _recover(self, error: RpcFailedError) -> float:
-        """Handle a failed heartbeat, and return the pause before the next one."""
-        member = self._member
+        member = self.member
         if reason_of(error.status) in (Reason.NOT_A_MEMBER, Reason.GROUP_NOT_FOUND):
             # The client joins again, and so learns why it has lost its partitions.
             member.lose_all()
@@ -316,33 +302,37 @@ class ConsumeCall:
 
     # Partitions.
 
-    async def _own(self, owned: OwnedPartition, reading: trio.CancelScope) -> None:
-        """Read a partition until it is revoked, and hand it over. If it stays assigned, it starts again."""
+    async def _read(self, owned: OwnedPartition) -> None:
         feed = PartitionFeed(owned, self._cluster, self._responses, self._settings.streams, self._filter)
-        with reading:
-            try:
-                await feed.run()
-            except RpcFailedError as error:
-                self._fail(error)
-                await trio.sleep_forever()
-            await trio.sleep(RETRY_DELAY)  # a revocation usually follows, and ends this early
-        owned.revoke()
-        if feed.is_announced:
+        try:
+            await feed.run()
+        except RpcFailedError as error:
+            self._fail(error)
+            await trio.sleep_forever()
+        finally:
+            if feed.is_announced:
+                self._announced.add(owned)
+        await trio.sleep(RETRY_DELAY)  # a revocation usually follows, and ends this early
+
+    async def _hand_over(self, owned: OwnedPartition) -> None:
+        if owned in self._announced:
+            self._announced.remove(owned)
             await self._responses.announce(ConsumeResponse.REVOKED, owned)
         backoff = ExponentialBackoff(_FIRST_RETRY_DELAY, _MAX_RETRY_DELAY)
         while owned.needs_storing and owned in await self._storing.ask():  # noqa: ASYNC110 (a retry)
             await trio.sleep(backoff.next_delay())
-        self._member.release(owned)
-        self._waiting_heartbeat.cancel()
+
+    # Positions.
 
     async def _store_checkpoints(self) -> None:
+        """Store the positions that commits have advanced, at most once per `CHECKPOINT_INTERVAL`."""
         was_failing = False
         while True:
             if not was_failing:
                 await self._responses.advanced.wait()
             if (error := await self._store_all()) is not None and not was_failing:
                 text = "positions of group %s are not stored yet: %s"
-                logger.warning(text, shown(self._member.group), error.status.status_message)
+                logger.warning(text, shown(self.member.group), error.status.status_message)
             was_failing = error is not None
             await trio.sleep(CHECKPOINT_INTERVAL)
 
