@@ -42,6 +42,7 @@ UNGUARDED = {
         "broker/app.py": ["self._end_when_removed"],
         "broker/connections/service.py": ["self._server.run"],
         "broker/datadir/service.py": ["self.clock.run", "role.run"],
+        "broker/failover/service.py": ["self._run", "self._yield_to_better_linked"],
         "broker/partitions/replicas.py": ["self._create_in_slices"],
         "broker/peers/peers.py": ["self._reach.run", "self._keep"],
         "net/nats/embedded.py": ["self._forward_log"],

@@ -22,7 +22,7 @@ ACKED_MESSAGES = (
     ),
     Bug(
         "stuck-leader-keeps-its-tail",
-        [Edit("broker/cluster/failover.py", "await sessions.hand_over_all()", "pass")],
+        [Edit("broker/failover/service.py", "await self._replicator.hand_over_all()", "pass")],
         [_TEST],
     ),
     Bug(

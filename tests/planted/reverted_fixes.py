@@ -120,7 +120,7 @@ REVERTED_FIXES = (
     ),
     Bug(
         "publishes-wait-for-silent-nats",
-        [Edit("broker/cluster/failover.py", ".publishes.close_if_silent()", ".publishes")],
+        [Edit("broker/failover/service.py", "self._publishes.close_if_silent()", "pass")],
     ),
     # Definite answers are true.
     Bug(

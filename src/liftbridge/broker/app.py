@@ -29,7 +29,6 @@ import trio
 from liftbridge.broker.api.service import ApiService
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.cluster import ClusterMember
-from liftbridge.broker.cluster.failover import FailoverService
 from liftbridge.broker.cluster.health.down_servers import PeerWatchService
 from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
@@ -40,6 +39,7 @@ from liftbridge.broker.connections.service import ConnectionService, EmbeddedNat
 from liftbridge.broker.datadir.foreign_data import refuse_foreign_data
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.datadir.service import StorageService
+from liftbridge.broker.failover.service import FailoverService
 from liftbridge.broker.lifecycle import ServerPhase, ServerPhaseTracker
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.leadership.service import LeadershipService
@@ -58,11 +58,11 @@ SERVICES = (
     PeerWatchService,
     StorageService,
     HealthService,
-    FailoverService,
     ReplicationService,
     PartitionService,
     MaintenanceService,
     LeadershipService,
+    FailoverService,
     PublishService,
     MirrorService,
     QuotaService,

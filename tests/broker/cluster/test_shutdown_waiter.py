@@ -16,7 +16,7 @@ from liftbridge.core.metadata.brokers import BrokerState
 @pytest.mark.parametrize(
     ("error", "waited"),
     [(ResponseLostError, 0), (RequestDeclinedError, 20)],
-    ids=["the peer has gone", "the peer is an older release"],
+    ids=["the peer has gone", "the peer declines"],
 )
 async def test_server_waits_only_while_a_peer_stays(autojump_clock, caplog, error, waited):
     async def fail():

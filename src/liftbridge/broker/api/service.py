@@ -21,7 +21,6 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.authorizer import identity_of
 from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.cluster.shutdown import transfer_leaderships
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.cursors.handler import CursorHandler
 from liftbridge.broker.cursors.initializer import CursorInitializer
@@ -29,6 +28,7 @@ from liftbridge.broker.cursors.listing import ClusterCursorLister
 from liftbridge.broker.cursors.store import CursorStore
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.erasure.handler import EraseHandler
+from liftbridge.broker.failover.shutdown import transfer_leaderships
 from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerifier
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.groups.admin import GroupAdmin
@@ -136,7 +136,7 @@ class ApiService(BaseServerService):
         config = self._services.config
         cluster_service = self._cluster_service
         partitions = self._partitions
-        await cluster_service.join(self._services[LeadershipService].local, self._services[StorageService])
+        await cluster_service.join(self._services[LeadershipService], self._services[StorageService])
         try:
             await partitions.publisher.start()
         except NatsPermissionError as error:
@@ -269,11 +269,7 @@ class ApiService(BaseServerService):
         if self._queues is not None:
             await self._queues.stop()
         with self._services[HealthService].until_cut_off:
-            await transfer_leaderships(
-                self._cluster_service.cluster,
-                self._services[LeadershipService].transfer.transfer_all,
-                self._partitions.readiness.wait,
-            )
+            await transfer_leaderships(self._services)
         # A server that was removed from the cluster leads nothing any more, but may still hold messages that
         # it must hand to the new leaders of its former partitions.
         await self._services[ReplicationService].held_messages.wait_all_taken()

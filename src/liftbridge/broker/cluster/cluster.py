@@ -1,7 +1,8 @@
 """This server as a member of its cluster: creates the parts of this package, and runs their tasks.
 
 `open` loads the metadata (`startup.py`), `wait_minimum_level` upgrades that of an old release, and `run`
-registers the server and keeps its session. The membership ends with `shutdown.py` or `removal.py`.
+registers the server and keeps its session. The membership ends with `failover/shutdown.py` or
+`members/removal.py`.
 
 A single-server cluster runs the same code without peers.
 
@@ -18,14 +19,10 @@ import trio
 
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.discovery import ServerAnnouncement, ServerDiscovery
-from liftbridge.broker.cluster.health.sessions import (
-    FORCE,
-    HEARTBEAT,
-    BrokerSessionManager,
-    LocalPartitionCallbacks,
-    Positions,
-)
+from liftbridge.broker.cluster.health.heartbeats import HeartbeatSender
+from liftbridge.broker.cluster.health.sessions import FORCE, HEARTBEAT, BrokerSessionManager
 from liftbridge.broker.cluster.known_servers import ServerAddressBook
+from liftbridge.broker.cluster.local_partitions import LocalPartitions
 from liftbridge.broker.cluster.members.membership import RaftMembershipManager
 from liftbridge.broker.cluster.members.membership_rules import PromoteLearnerAction, membership_changes
 from liftbridge.broker.cluster.members.reassignment import ReplicaReassigner, replication_factors
@@ -90,6 +87,7 @@ class ClusterMember:
         self.internal_factors = replication_factors(config)
         self._controller: MetadataController | None = None
         self._sessions: BrokerSessionManager | None = None
+        self._heartbeats: HeartbeatSender | None = None
         self._registration: BrokerRegistrationTask | None = None
         connection = connections.publishes
         secret = (config.clustering.secret or "").encode()
@@ -150,9 +148,15 @@ class ClusterMember:
 
     @property
     def sessions(self) -> BrokerSessionManager:
-        """The broker sessions, available while `run` is active."""
+        """The controller's side of all sessions, available while `run` is active."""
         assert self._sessions is not None, "run() has not been called"
         return self._sessions
+
+    @property
+    def heartbeats(self) -> HeartbeatSender:
+        """The session of this server, available while `run` is active."""
+        assert self._heartbeats is not None, "run() has not been called"
+        return self._heartbeats
 
     @property
     def registration(self) -> BrokerRegistrationTask:
@@ -178,16 +182,16 @@ class ClusterMember:
     @property
     def wait_reason(self) -> str:
         """Why this server is not an active member yet. Empty when it is."""
-        if self._sessions is None:
+        if self._heartbeats is None:
             return self._startup.search.reason
-        if self._sessions.active:
+        if self._heartbeats.active:
             return ""
         if missing := sorted({*self._address_book.anybody()} - {*self.peers.linked}):
             return f"there is no link to {', '.join(map(self._address_book.described, missing))}"
         assert self._registration is not None, "run() creates it together with the sessions"
         return (
             self._registration.wait_reason
-            or self._sessions.wait_reason
+            or self._heartbeats.wait_reason
             or "the controller has not answered yet"
         )
 
@@ -244,7 +248,7 @@ class ClusterMember:
 
     async def run(
         self,
-        partitions: LocalPartitionCallbacks,
+        partitions: LocalPartitions,
         *,
         power_lost: bool,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
@@ -252,23 +256,22 @@ class ClusterMember:
         """Run as a cluster member until cancelled. Reports `started` once other servers can connect.
 
         Arguments:
-            partitions: the callbacks that inspect and move this broker's partitions.
+            partitions: the replicas of this server.
             power_lost: whether the machine may have lost power or rebooted since the last run.
         """
         controller = self.controller
         await self._refuse_conflicts()
-        record = await self._build_registration(partitions.positions, power_lost=power_lost)
+        record = await self._build_registration(partitions, power_lost=power_lost)
         registration = self._registration = BrokerRegistrationTask(controller, record, self.health)
         self.removal.watch(controller, registration)
         sessions = self._sessions = BrokerSessionManager(
             controller,
-            registration,
-            self.peers,
-            self.lease,
-            self.health,
             partitions,
             timeouts=self.timeouts,
             rebalance_leaders=self._config.clustering.leader_rebalance_enabled,
+        )
+        heartbeats = self._heartbeats = HeartbeatSender(
+            controller, sessions, registration, self.peers, self.lease, self.health, partitions, self.timeouts
         )
         max_voters = self._config.clustering.raft_max_quorum_size
         membership = RaftMembershipManager(controller.consensus, controller.state, max_voters)
@@ -293,13 +296,16 @@ class ClusterMember:
                 self._duplicates,
                 self._former_members,
                 registration,
+                heartbeats,
                 sessions,
                 membership,
                 reassigner,
             ):
                 nursery.start_soon(part.run)
 
-    async def _build_registration(self, positions: Positions, *, power_lost: bool) -> RegisterBrokerOperation:
+    async def _build_registration(
+        self, partitions: LocalPartitions, *, power_lost: bool
+    ) -> RegisterBrokerOperation:
         controller = self.controller
         ended = (
             ShutdownKind.LOST if self.refill else ShutdownKind.UNCLEAN if power_lost else ShutdownKind.CLEAN
@@ -316,12 +322,12 @@ class ClusterMember:
             feature_level=FeatureLevel.CURRENT,
             ended=ended,
             node_id=controller.consensus.core.node_id,
-            lost=lost_replicas(controller.state, controller.broker, positions),
+            lost=lost_replicas(controller.state, controller.broker, partitions),
         )
 
     async def _finish_startup(self) -> None:
         """Once this server is active, forget the revisions of removed servers, and the reported loss."""
-        await self.sessions.wait_active()
+        await self.heartbeats.wait_active()
         brokers = self.controller.state.brokers.values()
         self._revisions.keep([broker.id for broker in brokers if broker.state is not BrokerState.REMOVED])
         if self.refill:
@@ -335,7 +341,7 @@ class ClusterMember:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.removal.refuse_when_removed)
             nursery.start_soon(self._conflicts.refuse_wrong_directory, self.controller.consensus)
-            await self.sessions.wait_active()
+            await self.heartbeats.wait_active()
             nursery.cancel_scope.cancel()
         await self.removal.record_membership()
         with trio.move_on_after(PROMOTION_TIMEOUT):

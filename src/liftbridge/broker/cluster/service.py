@@ -14,7 +14,7 @@ from functools import partial
 
 from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.cluster.health.nats_paths import NatsRouteMonitor
-from liftbridge.broker.cluster.health.sessions import LocalPartitionCallbacks
+from liftbridge.broker.cluster.local_partitions import LocalPartitions
 from liftbridge.broker.cluster.nats_spread import NatsSpreader
 from liftbridge.broker.cluster.stop_wait import SafeShutdownWaiter
 from liftbridge.broker.cluster.upgrade import UpgradeManager
@@ -72,7 +72,7 @@ class ClusterService(BaseServerService):
         await self.upgrade.open()
         await cluster.wait_minimum_level()
 
-    async def join(self, partitions: LocalPartitionCallbacks, storage: StorageService) -> None:
+    async def join(self, partitions: LocalPartitions, storage: StorageService) -> None:
         """Start participating in the cluster. Returns when the other servers can connect to this one."""
         if storage.space.low:
             self.cluster.health.transition(HealthEvent.BECOME_UNFIT)
@@ -82,7 +82,9 @@ class ClusterService(BaseServerService):
         self.tasks.start_soon(self._run_upgrade)
 
     async def _run_upgrade(self) -> None:
-        await self.cluster.sessions.wait_active()  # the metadata may be outdated until this server is active
+        await (
+            self.cluster.heartbeats.wait_active()
+        )  # the metadata may be outdated until this server is active
         await self.upgrade.run()
 
     async def stop(self) -> None:

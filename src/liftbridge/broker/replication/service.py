@@ -79,7 +79,7 @@ class ReplicationService(BaseServerService):
     def _eligible(self) -> set[PartitionKey] | None:
         cluster = self._cluster_service.cluster
         controller = self._cluster_service.controller
-        if not (cluster.is_running and cluster.sessions.active):
+        if not (cluster.is_running and cluster.heartbeats.active):
             return None
         return {
             (stream.stream_id, partition.id)

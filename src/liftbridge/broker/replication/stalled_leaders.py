@@ -6,7 +6,7 @@ follower may be wrong, so it only reports what it observes, and the controller c
 One task checks all leaders that this broker follows. If a leader does not answer the start of a session
 within `clustering.replica.fetch.timeout`, the follower starts another one. If the leader does not respond
 for `clustering.replica.max.leader.timeout`, each heartbeat of this broker reports it
-(`broker/cluster/health/sessions.py`), until it recovers or another leader is elected.
+(`broker/cluster/health/heartbeats.py`), until it recovers or another leader is elected.
 """
 
 from __future__ import annotations

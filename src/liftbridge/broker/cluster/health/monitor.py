@@ -1,7 +1,7 @@
 """Observes this server: its lease, its disk, its metadata journal and its connections to NATS.
 
 The observations go into `ClusterMember.health`, and `core/metadata/health.py` decides what follows from them.
-`cluster/failover.py` compares them with those of the other servers, and gives up this server's work.
+`broker/failover` compares them with those of the other servers, and gives up this server's work.
 
 Invariants:
 - While the server is serving, `/readyz` and gRPC health follow from `unreadiness` alone.
@@ -150,7 +150,7 @@ class HealthService(BaseServerService):
 
     @property
     def _heartbeat_seconds(self) -> float:
-        return self._cluster.sessions.heartbeat_seconds if self._cluster.is_running else 0.0
+        return self._cluster.heartbeats.heartbeat_seconds if self._cluster.is_running else 0.0
 
     def own_condition(self) -> Condition:
         """Return the condition by which this server judges itself. It has only a sync that is slow."""
@@ -191,7 +191,7 @@ class HealthService(BaseServerService):
     async def _poll(self) -> None:
         while True:
             if self._cluster.is_running and not (
-                self._cluster.removal.reason or self._cluster.sessions.has_left
+                self._cluster.removal.reason or self._cluster.heartbeats.has_left
             ):
                 self._check_lease()
             if self._services.stopping and self.cut_off is not None:

@@ -1,10 +1,8 @@
-"""Broker sessions: heartbeats, leases, and the controller's decisions about silent brokers.
+"""The controller's side of the brokers' sessions: it answers heartbeats, and acts on their absence.
 
-Each broker, including the controller itself, sends a heartbeat to the controller twice a second. A pure state
-machine (`core/metadata/controller_decisions.py`) decides on the consequences, such as fencing a silent
-broker. It is created whenever this broker becomes the controller, and its operations are proposed here. The
-response to a heartbeat also renews the broker's lease, which lets it lead partitions without further
-confirmation (`core/replication/lease.py`).
+A pure state machine (`core/metadata/controller_decisions.py`) decides on the consequences, such as fencing a
+silent broker. It is created whenever this broker becomes the controller, and its operations are proposed
+here. `heartbeats.py` is the other side.
 
 An operator can force an election for partitions that no broker can lead without data loss. Any broker
 forwards the request to the controller (`force_elections`). Every election that may lose messages is counted
@@ -14,13 +12,9 @@ To choose among incomplete replicas, the controller needs their log end offsets.
 heartbeat response, and the broker immediately sends another heartbeat that contains them.
 
 Invariants:
-- A lease starts at the time at which the heartbeat was sent. The broker must also have applied everything
-  that the controller had applied when it answered. Otherwise it might not know that it was fenced.
 - The controller confirms a session only if a majority confirms the controller after the heartbeat has
   arrived.
 - A new controller gives every broker a full session. No broker is fenced for silence before that.
-- A restarted broker becomes active only when each of its replicas in an ISR is proven complete or has left
-  the ISR. Otherwise it could be elected before the leader notices that its disk has lost data.
 - Only the controller proposes operations of the state machine. After a change of controller, they are
   computed again from the current metadata.
 
@@ -30,29 +24,22 @@ Tests: tests/virtual/test_virtual_sessions.py.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass
-from functools import partial
-from itertools import islice
-from typing import Any
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
 
 import trio
 
-from liftbridge.broker.cluster.registration import BrokerRegistrationTask
+from liftbridge.broker.cluster.local_partitions import LocalPartitions
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import (
-    BrokerRequestSender,
     controller_answer,
 )
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, TooManyWaitersError
-from liftbridge.broker.periodic import next_check
-from liftbridge.broker.requests import NoResponse, PeerRequest
+from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, WithdrawReplicasOperation
 from liftbridge.core.metadata.comparison import LogEndPosition, Wait
 from liftbridge.core.metadata.controller_decisions import ControllerDecisionMaker, HeartbeatResult
-from liftbridge.core.metadata.health import HealthEvent, HealthState, ServerHealth
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.operations import Operation, ResumeStreamOperation
@@ -60,7 +47,6 @@ from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, 
 from liftbridge.core.metadata.replicas import ClusterOperationResult
 from liftbridge.core.metadata.stalled import LeaderStall
 from liftbridge.core.metadata.state import Outcome
-from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.proto import internal_pb2
 from liftbridge.proto.internal_pb2 import MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -68,222 +54,43 @@ from liftbridge.protocol.reasons import Reason
 
 HEARTBEAT = PeerRequest("session.heartbeat", internal_pb2.Heartbeat, internal_pb2.HeartbeatAnswer)
 FORCE = PeerRequest("leaders.force", internal_pb2.ForceLeaders, MetadataAnswer)
-# After a restart, how often a broker checks whether its replicas in the ISR are known to have all committed
-# messages. It cannot become active before that.
-PROOF_POLL_INTERVAL = 0.05
-# The maximum number of partitions with a stalled leader that one heartbeat reports. Any others are reported
-# after these partitions have new leaders.
-STALLED_PER_HEARTBEAT = 1024
-# How a doubtful log is reported. A controller of release 0.7.0 would wait only for the eligible replicas if
-# it got the value 1.
-_AWAITS_ALL = 2
-
-Positions = Callable[[Collection[PartitionKey]], Mapping[PartitionKey, LogEndPosition]]
-# Asks the current leaders to transfer their partitions. Raises MetadataError.
-TransferLeaders = Callable[[ChangeLeadersOperation], Awaitable[None]]
-
-
-@dataclass(frozen=True)
-class LocalPartitionCallbacks:
-    """The callbacks through which `BrokerSessionManager` inspects and moves this broker's partitions.
-
-    Attributes:
-        positions: returns where the logs of the given replicas end.
-        change_leaders: transfers partitions away from leaders that are alive.
-        hand_over_all: lets all acks wait for the commit, and waits until the followers that could be elected
-            have everything that was acked before (`broker/replication/handover.py`).
-        resume_acks: undoes that.
-        safe_successors: after that wait, returns the partitions in which the choice of the next leader
-            matters, each with its leader epoch and a follower that has everything.
-        stalled_leaders: returns the followed partitions whose leaders have stalled.
-        are_proven_complete: returns whether all local replicas in an ISR have all committed messages.
-        write_counters: returns a value that changes whenever a replica stores messages.
-    """
-
-    positions: Positions
-    change_leaders: TransferLeaders
-    hand_over_all: Callable[[], Awaitable[None]]
-    resume_acks: Callable[[], None]
-    safe_successors: Callable[[], list[tuple[PartitionKey, int, str]]]
-    stalled_leaders: Callable[[], Mapping[PartitionKey, LeaderStall]]
-    are_proven_complete: Callable[[], bool]
-    write_counters: Callable[[], object]
-
 
 logger = logging.getLogger("liftbridge.cluster")
 
 
 class BrokerSessionManager:
-    """The session of this broker, and those of all brokers while it is the controller. Call `run`.
+    """The sessions of all brokers, while this one is the controller. Call `run`.
 
     Attributes:
-        wait_reason: why the controller does not accept this broker yet. Empty when it does.
-        heartbeat_seconds: how long the controller took to answer the last heartbeat.
+        heartbeat_due: set when the controller needs a heartbeat of this broker at once.
         unclean_elections: how many partitions got a leader that may lack committed messages, since the start.
     """
 
     def __init__(
         self,
         controller: MetadataController,
-        registration: BrokerRegistrationTask,
-        links: BrokerRequestSender,
-        lease: PartitionLeaderLease,
-        health: ServerHealth,
-        partitions: LocalPartitionCallbacks,
+        partitions: LocalPartitions,
         *,
         timeouts: FailureDetectionTimeouts,
         rebalance_leaders: bool,
     ) -> None:
         self._timeouts = timeouts
         self._rebalance_leaders = rebalance_leaders
-        self._lease = lease
-        self._health = health
         self._partitions = partitions
-        self.heartbeat_seconds = 0.0
+        self.heartbeat_due = trio.Event()
         self.unclean_elections = 0
         self._controller = controller
         self._consensus = controller.consensus
-        self._registration = registration
-        self._links = links
         self._decisions: ControllerDecisionMaker | None = None
-        self._requested_log_ends: Collection[PartitionKey] = ()
-        self._heartbeat_now = trio.Event()
         self._wakeup = trio.Event()
-        self.wait_reason = ""
         controller.subscribe(self._on_operation, self._wake)
 
-    @property
-    def active(self) -> bool:
-        """Whether this broker is registered and not fenced."""
-        return self._registration.epoch is not None and self._controller.state.registry.alive(
-            self._controller.broker
-        )
-
-    @property
-    def _is_leaving(self) -> bool:
-        return HealthState.LEAVING in self._health.states
-
-    @property
-    def has_left(self) -> bool:
-        """Whether the controller has fenced this stopping broker and reassigned its leaderships."""
-        return self._is_leaving and not self._controller.state.registry.alive(self._controller.broker)
-
-    async def wait_active(self) -> None:
-        """Wait until this broker is active."""
-        await self._controller.wait_until(lambda: self.active)
-
-    async def wait_left(self) -> None:
-        await self._controller.wait_until(lambda: self.has_left)
-
-    def transition(self, event: HealthEvent) -> None:
-        """Change the state. The next heartbeat reports it, and is sent at once if this broker is leaving."""
-        before = self._health.duties
-        self._health.transition(event)
-        if event is HealthEvent.LEAVE:
-            self._heartbeat_now.set()
-        if self._health.duties.acks_ahead and not before.acks_ahead:
-            self._partitions.resume_acks()
-
-    async def hand_over_all(self) -> None:
-        """Wait until no acked message is lost, whichever replicas the controller elects in this one's place.
-
-        Call this before each event that makes it elect them.
-        """
-        assert not self._health.duties.acks_ahead, self._health
-        await self._partitions.hand_over_all()
-
-    def safe_withdrawal(self) -> WithdrawReplicasOperation | None:
-        """After `hand_over_all`, return the operation that keeps stalled followers from being elected."""
-        chosen = self._partitions.safe_successors()
-        if not chosen or (epoch := self._registration.epoch) is None:
-            return None
-        return WithdrawReplicasOperation(
-            self._controller.broker,
-            epoch,
-            tuple(key for key, _, _ in chosen),
-            leader_epochs=tuple(leader_epoch for _, leader_epoch, _ in chosen),
-            suggested=tuple((*key, successor) for key, _, successor in chosen),
-        )
-
     async def run(self) -> None:
-        """Maintain this broker's session, and all sessions while it is the controller, until cancelled."""
+        """Manage all sessions whenever this broker is the controller, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._send_heartbeats, nursery)
-            nursery.start_soon(self._manage_sessions, nursery)
-
-    # -- the session of this broker
-
-    async def _send_heartbeats(self, nursery: trio.Nursery) -> None:
-        while True:
-            self._heartbeat_now = trio.Event()
-            if self.active or self._is_leaving or self._partitions.are_proven_complete():
-                await self._send_heartbeat(nursery)
-                interval = self._timeouts.heartbeat_interval
-            else:
-                interval = PROOF_POLL_INTERVAL
-            with trio.move_on_at(next_check(interval)):
-                await self._heartbeat_now.wait()
-
-    async def _send_heartbeat(self, nursery: trio.Nursery) -> None:
-        epoch = self._registration.epoch
-        if epoch is None or not self._health.duties.sends_heartbeats:
-            return
-        self._lease.set_broker_epoch(epoch)
-        sent_at = trio.current_time()
-        request = internal_pb2.Heartbeat(
-            broker=self._controller.broker,
-            broker_epoch=epoch,
-            leaving=self._is_leaving,
-            yielding=not self._health.duties.takes_leaderships,
-            stalled=[
-                internal_pb2.StalledLeader(partition=encode_key(replica), **stall._asdict())
-                for replica, stall in islice(
-                    self._partitions.stalled_leaders().items(), STALLED_PER_HEARTBEAT
-                )
-            ],
-            positions=[
-                _encode_position(*item)
-                for item in self._partitions.positions(self._requested_log_ends).items()
-            ],
-        )
-        self._requested_log_ends = ()
-        response = await self._ask_controller(request)
-        self.heartbeat_seconds = trio.current_time() - sent_at
-        if isinstance(response, NoResponse) or response.not_controller:
-            return
-        if response.confirmed:
-            # The controller's own disk may lag behind the commit index.
-            nursery.start_soon(
-                self._renew_lease, epoch, sent_at, max(response.applied, self._consensus.core.commit)
-            )
-        self.wait_reason = response.reason
-        if response.wanted:
-            self._requested_log_ends = list(map(decode_key, response.wanted))
-            if self._partitions.positions(self._requested_log_ends):
-                self._heartbeat_now.set()
-
-    async def _renew_lease(self, epoch: int, sent_at: float, index: int) -> None:
-        """Renew the lease for a confirmed heartbeat, once this broker has applied the entry at `index`."""
-        with trio.move_on_at(sent_at + self._timeouts.lease), suppress(NotRaftLeaderError):
-            await self._consensus.wait_applied(index)
-            self._lease.renew(epoch, sent_at)
-
-    async def _ask_controller(
-        self, heartbeat: internal_pb2.Heartbeat
-    ) -> internal_pb2.HeartbeatAnswer | NoResponse:
-        leader = self._consensus.core.leader
-        seconds = self._timeouts.heartbeat_response
-        if HealthState.HANDING_OVER in self._health.states:
-            # Without its journal, this server does not learn of a new controller, which would fence it.
-            async with trio.open_nursery() as nursery:
-                for voter in self._consensus.core.members.voters - {self._consensus.core.node_id}:
-                    nursery.start_soon(HEARTBEAT.send, partial(self._links.ask, voter), heartbeat, seconds)
-        if leader is not None and leader != self._consensus.core.node_id:
-            # The controller is addressed by its Raft node, because the metadata may not name it yet.
-            return await HEARTBEAT.send(partial(self._links.ask, leader), heartbeat, seconds)
-        with trio.move_on_after(seconds):
-            return await self.answer_heartbeat(heartbeat)
-        return NoResponse("a majority has not confirmed this controller", late=True)
+            while True:
+                await self._controller.wait_until(lambda: self._consensus.leads)
+                await self._run_controller_term(self._consensus.core.term, nursery)
 
     # -- blocked and forced elections
 
@@ -367,29 +174,22 @@ class BrokerSessionManager:
             return False
         return True
 
-    async def _manage_sessions(self, nursery: trio.Nursery) -> None:
-        """Manage all sessions whenever this broker is the controller."""
-        while True:
-            await self._controller.wait_until(lambda: self._consensus.leads)
-            await self._run_controller_term(self._consensus.core.term, nursery)
-
     async def _run_controller_term(self, term: int, nursery: trio.Nursery) -> None:
         state = self._controller.state
         session = self._timeouts.session
         decisions = self._decisions = ControllerDecisionMaker(
             state, trio.current_time(), session=session, rebalance_leaders=self._rebalance_leaders
         )
-        self._heartbeat_now.set()
+        self.heartbeat_due.set()
         try:
             while self._consensus.leads and self._consensus.core.term == term:
                 self._wakeup = trio.Event()
                 if operations := decisions.poll(trio.current_time()):
                     urgent, transfers = self._split_transfers(operations)
                     for transfer in transfers:
-                        nursery.start_soon(
-                            self._propose, decisions, [transfer], self._partitions.change_leaders
-                        )
-                    await self._propose(decisions, urgent, self._controller.propose)
+                        nursery.start_soon(self._transfer, decisions, transfer)
+                    for operation in urgent:
+                        await self._propose(decisions, operation)
                     continue
                 with trio.move_on_at(decisions.next_poll_time()):
                     await self._wakeup.wait()
@@ -421,27 +221,20 @@ class BrokerSessionManager:
         stream = state.stream_by_id(change.stream_id)
         return stream is not None and state.registry.alive(stream.partitions[change.partition].leader)
 
-    async def _propose(
-        self,
-        decisions: ControllerDecisionMaker,
-        operations: Iterable[Operation],
-        execute: Callable[[Any], Awaitable[object]],
-    ) -> None:
-        for operation in operations:
-            if isinstance(operation, WithdrawReplicasOperation):
-                logger.warning(
-                    "stalled leader: %s is alive, but its followers receive nothing from it; failing over %d "
-                    "of its partitions",
-                    operation.broker,
-                    len(operation.replicas),
-                )
-            try:
-                await execute(operation)
-            except MetadataError as error:
-                logger.warning("%s was refused: %s", type(operation).__name__, error.text)
-                if error.code is Reason.INTERNAL:
-                    continue  # the result is unknown
-            decisions.record_outcome(operation, trio.current_time())
+    async def _transfer(self, decisions: ControllerDecisionMaker, operation: ChangeLeadersOperation) -> None:
+        with _recording_outcome(decisions, operation):
+            await self._partitions.change_leaders(operation)
+
+    async def _propose(self, decisions: ControllerDecisionMaker, operation: Operation) -> None:
+        if isinstance(operation, WithdrawReplicasOperation):
+            logger.warning(
+                "stalled leader: %s is alive, but its followers receive nothing from it; failing over %d of "
+                "its partitions",
+                operation.broker,
+                len(operation.replicas),
+            )
+        with _recording_outcome(decisions, operation):
+            await self._controller.propose(operation)
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         if isinstance(outcome, ClusterOperationResult):
@@ -453,7 +246,7 @@ class BrokerSessionManager:
         ):
             # A resumed partition has no leader. Send a heartbeat now, so that the controller can ask in its
             # response for the log end offsets that it needs to elect one.
-            self._heartbeat_now.set()
+            self.heartbeat_due.set()
         self._wake()
 
     def _report_unclean_elections(self, index: int, outcome: ClusterOperationResult) -> None:
@@ -475,16 +268,16 @@ class BrokerSessionManager:
         self._wakeup.set()
 
 
-def _encode_position(replica: PartitionKey, position: LogEndPosition) -> internal_pb2.ReplicaPosition:
-    return internal_pb2.ReplicaPosition(
-        replica=encode_key(replica),
-        last_epoch=position.last_epoch,
-        next_offset=position.next_offset,
-        synced_offset=position.synced_offset,
-        lost=position.lost,
-        damaged=position.damaged,
-        awaits=_AWAITS_ALL if position.doubtful else 0,
-    )
+@contextmanager
+def _recording_outcome(decisions: ControllerDecisionMaker, operation: Operation) -> Iterator[None]:
+    """Tell `decisions` that the block has applied an operation, or that the operation was refused."""
+    try:
+        yield
+    except MetadataError as error:
+        logger.warning("%s was refused: %s", type(operation).__name__, error.text)
+        if error.code is Reason.INTERNAL:
+            return  # the result is unknown
+    decisions.record_outcome(operation, trio.current_time())
 
 
 def _decode_position(message: internal_pb2.ReplicaPosition) -> tuple[PartitionKey, LogEndPosition]:

@@ -13,7 +13,7 @@ import logging
 
 import trio
 
-from liftbridge.broker.cluster.health.sessions import Positions
+from liftbridge.broker.cluster.local_partitions import LocalPartitions
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import refill_known
 from liftbridge.core.metadata.model import PartitionKey
@@ -25,7 +25,7 @@ MAX_LOGGED_PARTITIONS = 10
 logger = logging.getLogger("liftbridge.cluster")
 
 
-def lost_replicas(state: ClusterState, broker: str, positions: Positions) -> tuple[PartitionKey, ...]:
+def lost_replicas(state: ClusterState, broker: str, partitions: LocalPartitions) -> tuple[PartitionKey, ...]:
     """Return the replicated partitions whose local replica is missing or unreadable."""
     replicas = [
         (stream.stream_id, partition.id)
@@ -33,7 +33,7 @@ def lost_replicas(state: ClusterState, broker: str, positions: Positions) -> tup
         for partition in stream.partitions
         if broker in partition.replicas and len(partition.replicas) > 1
     ]
-    return tuple(replica for replica, position in positions(replicas).items() if position.lost)
+    return tuple(replica for replica, position in partitions.positions(replicas).items() if position.lost)
 
 
 async def finish_loss_report(data: DataDirectory, state: ClusterState, reason: str) -> None:

@@ -54,7 +54,6 @@ from liftbridge.broker.replication.handover import POLL_INTERVAL, Handover
 from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata import operations
-from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
@@ -137,7 +136,7 @@ class LeadershipTransfer:
         tried: set[tuple[uuid.UUID, int, int]] = set()  # a partition that has changed since is tried again
         end = trio.current_time() + SHUTDOWN_TRANSFER_TIMEOUT
         while True:
-            chosen = successors(self._controller.state, self._controller.broker, self._may_lead)
+            chosen = successors(self._controller.state, self._controller.broker, self._available_servers())
             changes = [
                 change for change in chosen if (change.stream_id, change.partition, change.epoch) not in tried
             ]
@@ -159,9 +158,10 @@ class LeadershipTransfer:
             # unblock.
             await self._block_clients(_request_for(left[:MAX_BLOCKED_PARTITIONS]))
 
-    def _may_lead(self, broker: str) -> bool:
-        record = self._controller.state.brokers.get(broker)
-        return record is not None and record.state is BrokerState.ACTIVE and broker in self._requests.linked()
+    def _available_servers(self) -> set[str]:
+        """Return the connected servers that are neither down nor leaving."""
+        brokers = self._controller.state.brokers.values()
+        return {each.id for each in brokers if each.duties.may_join_isr}.intersection(self._requests.linked())
 
     async def _answer_transfer(self, operation: operations.Operation) -> None:
         """Handle the controller's request to transfer leaderships, and wait for the outcome."""

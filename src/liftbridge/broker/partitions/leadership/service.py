@@ -5,21 +5,23 @@ Tests: tests/virtual/test_virtual_leadership_transfer.py, tests/virtual/test_vir
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
 from functools import partial
 
-from liftbridge.broker.cluster.failover import FailoverService
 from liftbridge.broker.cluster.health.monitor import HealthService
-from liftbridge.broker.cluster.health.sessions import LocalPartitionCallbacks
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.partitions.leadership.cut_off import mark_cut_off
 from liftbridge.broker.partitions.leadership.leadership_transfer import LeadershipTransfer
 from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
-from liftbridge.broker.partitions.leadership.stepping_aside import step_aside
 from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.services import BaseServerService, ServiceRegistry
+from liftbridge.core.metadata.comparison import LogEndPosition
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation
+from liftbridge.core.metadata.stalled import LeaderStall
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -30,18 +32,16 @@ class LeadershipService(BaseServerService):
     Attributes:
         standbys: keeps the standbys of followers aligned with their leaders.
         transfer: moves leaderships to other servers.
-        local: the callbacks through which the controller queries the replicas.
     """
 
     def __init__(self, services: ServiceRegistry) -> None:
         controller = services[ClusterService].controller
-        replication = services[ReplicationService]
+        self._replication = replication = services[ReplicationService]
         replicator = replication.replicator
         partitions = services[PartitionService]
         self._cluster = cluster = services[ClusterService].cluster
         self._replicas = replicas = partitions.replicas
         self._health = services[HealthService]
-        self._failover = services[FailoverService]
         self.standbys = StandbyCoordinator(
             services[ClusterService],
             services[ConnectionService].streams,
@@ -61,19 +61,6 @@ class LeadershipService(BaseServerService):
             cluster.requests,
             SuccessorChooser(controller, replicas, replication.repairer, cluster.requests, self._is_yielding),
         )
-        self.local = LocalPartitionCallbacks(
-            replicas.positions,
-            self.transfer.change_leaders,
-            hand_over_all=replicator.hand_over_all,
-            resume_acks=replicator.resume_acks,
-            safe_successors=replicator.departure.safe_successors,
-            stalled_leaders=lambda: replication.stalled_leaders.stalled,
-            are_proven_complete=lambda: replicas.proven,
-            write_counters=lambda: (
-                replicas.counts.messages_received,
-                replicator.other_appends,
-            ),
-        )
 
     def _is_yielding(self) -> bool:
         return not self._cluster.is_running or not self._cluster.health.duties.takes_leaderships
@@ -81,10 +68,28 @@ class LeadershipService(BaseServerService):
     async def start(self) -> None:
         self.tasks.start_soon(retrying, "standby", self.standbys.run)
         self.tasks.start_soon(retrying, "repair", self.transfer.pass_on_incomplete)
-        self.tasks.start_soon(retrying, "replication", partial(step_aside, self._failover, self.transfer))
         self.tasks.start_soon(
             retrying, "cut_off", partial(mark_cut_off, self._replicas, self._cluster, self._health)
         )
+
+    # -- `LocalPartitions` (`cluster/local_partitions.py`)
+
+    def positions(self, replicas: Collection[PartitionKey]) -> Mapping[PartitionKey, LogEndPosition]:
+        return self._replicas.positions(replicas)
+
+    async def change_leaders(self, operation: ChangeLeadersOperation) -> None:
+        await self.transfer.change_leaders(operation)
+
+    def stalled_leaders(self) -> Mapping[PartitionKey, LeaderStall]:
+        return self._replication.stalled_leaders.stalled
+
+    def are_proven_complete(self) -> bool:
+        return self._replicas.proven
+
+    def write_counters(self) -> tuple[int, int]:
+        return self._replicas.counts.messages_received, self._replication.replicator.other_appends
+
+    # -- monitoring
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         text = "Followers that listen on NATS, and hold all plain messages that their log lacks."

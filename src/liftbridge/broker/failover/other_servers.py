@@ -1,0 +1,47 @@
+"""Finds the servers that can take over from this one, and passes the role of the controller to them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from liftbridge.broker.cluster.cluster import ClusterMember
+from liftbridge.broker.requests import NOTHING, TEXT, PeerRequest
+from liftbridge.core.metadata.broker_operations import Impairment
+
+# The response is why the server cannot take over from another, or "" if it can (`service.py`).
+PROVE_FITNESS = PeerRequest("storage.problem", NOTHING, TEXT)
+PROOF_TIMEOUT = 1.0
+
+
+class OtherServers:
+    """The other servers of the cluster, as candidates for this one's work."""
+
+    def __init__(self, cluster: ClusterMember) -> None:
+        self._cluster = cluster
+        self._controller = cluster.controller
+
+    def serving(self) -> list[str]:
+        brokers = self._controller.state.brokers.values()
+        return [broker.id for broker in brokers if broker.serves and broker.id != self._controller.broker]
+
+    async def fit(self) -> Collection[str]:
+        """Return the other servers that may lead and prove that they are fit, impaired ones last."""
+        others = sorted(self.serving(), key=self._controller.state.registry.impairment)
+        responses = await self._cluster.requests.ask_all(others, PROVE_FITNESS, None, PROOF_TIMEOUT)
+        return [broker for broker, problem in responses.items() if problem == ""]
+
+    async def replacements(self, impairment: Impairment) -> Collection[str]:
+        """Return the servers that may take over from this one while it has that impairment.
+
+        A slow network delays their proofs, and makes them unready if it is the controller's. The comparison
+        has shown that they are fit otherwise.
+        """
+        if impairment is not Impairment.SLOW_NETWORK:
+            return await self.fit()
+        registry = self._controller.state.registry
+        return [broker for broker in self.serving() if not registry.impairment(broker)]
+
+    async def pass_on_controller(self, candidates: Collection[str]) -> None:
+        brokers = self._controller.state.brokers
+        nodes = [brokers[broker].node_id for broker in candidates if broker in brokers]
+        await self._controller.consensus.transfer_leadership(nodes)
