@@ -33,10 +33,11 @@ from tables import table
 
 import liftbridge.client as lc
 from liftbridge.bench.server import command
-from liftbridge.broker.app import ServerAddresses
+from liftbridge.broker.foreground import run_in_foreground
 from liftbridge.cli.flags import parse_flags
-from liftbridge.cli.servers.server import run_server
+from liftbridge.cli.servers.server import status_of
 from liftbridge.net.poller import current_poller
+from liftbridge.util.launcher import ServerReadyNotification
 
 WORKLOADS = by_name("ingest", "publish", "subscribe", "e2e", "mixed")
 BOUNDS_MS = (1.0, 2.0, 5.0, 10.0)
@@ -113,8 +114,8 @@ def measure(line: Line, messages: int, partitions: int, parent: Path) -> Steps:
     steps = Steps()
     failed = []
 
-    def workload(addresses: ServerAddresses, token: trio.lowlevel.TrioToken) -> None:
-        server = f"{addresses.grpc_host}:{addresses.grpc_port}"
+    def workload(addresses: ServerReadyNotification, token: trio.lowlevel.TrioToken) -> None:
+        server = f"{addresses.host}:{addresses.port}"
         arguments = [*line.arguments, "--messages", str(messages), "--repeat", "3"]
         try:
             trio.run(_create, server, partitions)
@@ -126,12 +127,12 @@ def measure(line: Line, messages: int, partitions: int, parent: Path) -> Steps:
         finally:
             os.kill(os.getpid(), signal.SIGTERM)
 
-    def started(addresses: ServerAddresses) -> None:
+    def started(addresses: ServerReadyNotification) -> None:
         threading.Thread(target=workload, args=(addresses, trio.lowlevel.current_trio_token())).start()
 
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=parent) as name:
         path, overrides = parse_flags(command(Path(name).resolve(), line.sync)[3:])
-        status = run_server(path, overrides, started=started)
+        status = status_of(lambda: run_in_foreground(path, overrides, started=started))
     gc.unfreeze()
     if status or failed != [False]:
         raise SystemExit("the server or liftbridge-bench has failed; it tells above why")

@@ -74,13 +74,13 @@ def test_printed_commands_equal_those_of_the_readme(monkeypatch):
     """The README shows the output of `make run`."""
     from argparse import Namespace
 
-    from liftbridge.broker.app import ServerAddresses
     from liftbridge.cli.servers import dev
+    from liftbridge.util.launcher import ServerReadyNotification
 
     monkeypatch.chdir(ROOT)
     monkeypatch.setattr("sys.argv", [".venv/bin/liftbridge", "dev"])
     monkeypatch.setenv("PATH", "")
-    addresses = ServerAddresses("one", "127.0.0.1", 9292, ("nats://127.0.0.1:4222",))
+    addresses = ServerReadyNotification("127.0.0.1", 9292, ("nats://127.0.0.1:4222",))
     given = {
         "data_dir": "./data",
         "running_nats": None,

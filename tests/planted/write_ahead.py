@@ -41,7 +41,7 @@ WRITE_AHEAD = (
     ),
     Bug(
         "commands-ignore-the-write-ahead-log",
-        [Edit("broker/datadir/offline.py", "    if write_ahead.needs_replay:", "    if False:")],
+        [Edit("broker/offline/directory.py", "    if write_ahead.needs_replay:", "    if False:")],
         LIFE_CYCLE,
     ),
 )

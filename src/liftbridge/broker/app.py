@@ -48,9 +48,10 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.publishing.service import PublishService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.replication.service import ReplicationService
-from liftbridge.broker.services import Observe, ServiceRegistry, background
+from liftbridge.broker.services import Observe, ServiceRegistry
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
 from liftbridge.util.containment import retrying
+from liftbridge.util.nurseries import background
 
 SERVICES = (
     ConnectionService,

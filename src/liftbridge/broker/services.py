@@ -21,6 +21,7 @@ from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.util.containment import FAILURES, contained
+from liftbridge.util.nurseries import background
 from liftbridge.util.prometheus import MetricFamilies
 
 # A reason for waiting is logged only if two consecutive checks see it, so a normal startup logs none.
@@ -34,16 +35,6 @@ logger = logging.getLogger("liftbridge")
 
 class ServerStartError(Exception):
     """The server cannot start. The text has the reason and the remedy."""
-
-
-@asynccontextmanager
-async def background() -> AsyncIterator[trio.Nursery]:
-    """Open a nursery for background tasks. They are cancelled at the end of the block."""
-    async with trio.open_nursery() as nursery:
-        try:
-            yield nursery
-        finally:
-            nursery.cancel_scope.cancel()
 
 
 @dataclass(frozen=True)

@@ -24,19 +24,25 @@ from xxhash import xxh3_128_hexdigest
 from liftbridge._log import MAX_BATCH_BYTES, BatchBuilder, GoServerLogParser
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings
-from liftbridge.broker.datadir.foreign_data import IMPORT_FILE
-from liftbridge.broker.datadir.identity import LOCK_FILE, METADATA_DIRECTORY, STATE_FILE, DataDirectory
-from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
+from liftbridge.broker.datadir.identity import (
+    IMPORT_FILE,
+    LOCK_FILE,
+    METADATA_DIRECTORY,
+    STATE_FILE,
+    DataDirectory,
+)
+from liftbridge.broker.offline.imported import write_metadata
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.importing.errors import DataImportError
 from liftbridge.importing.messages import FRAME_BYTES, PartitionImporter, count_messages
-from liftbridge.importing.metadata import OldAndNewServerIds, is_usable, new_state, write_metadata
+from liftbridge.importing.metadata import OldAndNewServerIds, is_usable, new_state
 from liftbridge.importing.source import GoServerDataDirectory, GoServerSegmentFile
 from liftbridge.importing.streams import GoServerStreamCatalog
 from liftbridge.importing.unfinished import ImportProgress, PartitionImportProgress
 from liftbridge.importing.values import ValueDecryptor, seems_encrypted
 from liftbridge.log import Log, LogOptions
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
+from liftbridge.log.files import log_directory
 from liftbridge.log.manifest import MANIFEST_FILE, Manifest, ManifestEntry
 from liftbridge.proto import original_pb2 as original
 
@@ -96,12 +102,11 @@ class DataDirectoryImporter:
         self._report = report
         self._skip_missing = skip_missing
         self._values = ValueDecryptor(config.keyring)
-        self._files = ReplicaDirectoryManager(config.data_dir / "streams", "")
 
     def run(self, directories: Sequence[Path]) -> ImportTotals:
         """Import the directories of the servers of one cluster; the new server gets the id of the first.
 
-        Raises DataImportError, DataDirectoryError, LogError, JournalError, OSError.
+        Raises DataImportError, DataDirectoryError, LogError, OSError.
         """
         self._check_target(directories)
         with ExitStack() as opened:
@@ -119,7 +124,7 @@ class DataDirectoryImporter:
             unfinished = ImportProgress.open(self._target, _origin(newest.last, copies))
             own = OldAndNewServerIds(data.server_id, before)
             state = new_state(streams, newest.last[1], own, unfinished.cluster_id, self._config)
-            self._files.prepare()
+            (self._target / "streams").mkdir(mode=0o700, exist_ok=True)
             jobs = [
                 self._job(state.streams[name], partition, sources)
                 for (name, partition), sources in copies.items()
@@ -230,7 +235,7 @@ class DataDirectoryImporter:
         """Copy and verify a partition, and yield its progress at intervals."""
         stream = job.stream
         number = job.partition
-        directory = self._files.directory(stream.stream_id, number)
+        directory = log_directory(self._target, (stream.stream_id, number))
         log = Log.open(
             directory,
             stream_id=stream.stream_id,

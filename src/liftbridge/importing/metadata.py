@@ -20,16 +20,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from liftbridge.broker.config import ServerConfig
-from liftbridge.broker.datadir.boot_marker import remember_boot
-from liftbridge.broker.datadir.identity import (
-    METADATA_DIRECTORY,
-    DataDirectory,
-    DataDirectoryError,
-    check_server_id,
-)
-from liftbridge.broker.internal_streams.activity import POSITION_FILE
-from liftbridge.broker.internal_streams.creation import ACTIVITY_SETTINGS, CURSORS_SETTINGS
-from liftbridge.broker.metadata.initial_journal import create_journal_from
+from liftbridge.broker.datadir.identity import DataDirectoryError, check_server_id
+from liftbridge.broker.offline.imported import INTERNAL_STREAM_SETTINGS
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
 from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.operations import (
@@ -41,18 +33,15 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
 from liftbridge.importing.errors import DataImportError
 from liftbridge.importing.streams import GoServerStreamCatalog
 from liftbridge.proto import original_pb2 as original
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.util.durable_files import replace_file
 
 _FLAGS = frozenset(
     {"compact_enabled", "auto_pause_disable_if_subscribers", "optimistic_concurrency_control", "encryption"}
 )
-_INTERNAL = {ACTIVITY_STREAM: ACTIVITY_SETTINGS, CURSORS_STREAM: CURSORS_SETTINGS}
 
 
 class OldAndNewServerIds(NamedTuple):
@@ -97,7 +86,7 @@ def _operations(
     yield FinishUpgradeOperation(FeatureLevel.CURRENT)
     now = time.time_ns()
     for stream in streams.by_name.values():
-        settings = _INTERNAL.get(stream.name) or _settings(stream.settings)
+        settings = INTERNAL_STREAM_SETTINGS.get(stream.name) or _settings(stream.settings)
         stream_id = uuid.uuid5(cluster_id, f"stream {stream.name}")
         yield CreateStreamOperation(
             name=stream.name,
@@ -147,17 +136,3 @@ def _settings(settings: original.OriginalSettings) -> StreamSettings:
         for field, number in settings.ListFields()
     }
     return StreamSettings(**values)
-
-
-def write_metadata(data: DataDirectory, state: ClusterState, cluster_id: uuid.UUID, node_id: int) -> None:
-    """Write the metadata that turns a directory of imported logs into a server's data directory.
-
-    Raises JournalError, DataDirectoryError or OSError.
-    """
-    directory = data.path / METADATA_DIRECTORY
-    create_journal_from(directory, state, cluster_id, node_id)
-    # The imported operations exist only in the snapshot. Mark them as already published to the activity
-    # stream.
-    replace_file(directory / POSITION_FILE, b"%d\n" % state.applied_index)
-    remember_boot(data.path)
-    data.join_cluster(cluster_id)

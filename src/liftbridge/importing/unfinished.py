@@ -15,7 +15,7 @@ import uuid
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from liftbridge.broker.datadir.foreign_data import IMPORT_FILE
+from liftbridge.broker.datadir.identity import IMPORT_FILE
 from liftbridge.importing.errors import DataImportError
 from liftbridge.util.durable_files import replace_file, sync_directory
 

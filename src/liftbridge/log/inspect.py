@@ -476,3 +476,8 @@ class LogInspector:
         )
         advice = "restore the .log file from a copy or another replica before the server starts again"
         return InspectionFinding("missing", True, path, text, advice, None, None, base, next_offset)
+
+
+def segment_files(partition: Path) -> list[Path]:
+    """Return the segments of a log, the oldest first."""
+    return sorted(each for each in partition.glob("*.log") if is_segment_name(each.name))

@@ -5,7 +5,7 @@ stream consists of:
 
 - its description: subjects, partitions and the settings in effect (`description.py`);
 - its messages, with offsets, timestamps, keys, headers and ids (`messages.py`);
-- its state: cursors, work queues and erasures (`state.py` and `kinds.py`);
+- its state: cursors, work queues and erasures (`state.py`, `kinds.py` and `cursor_positions.py`);
 - its dead letters, which are the separate stream `<name>.dead` (`description.py`).
 
 To transfer a new kind of state, add it to `State` in proto/backup.proto and to `KINDS` in `kinds.py`.

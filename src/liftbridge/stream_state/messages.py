@@ -14,6 +14,8 @@ from liftbridge.native._wire import ttl_of
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.names import ADDED_HEADERS
 
+# The largest gap allowed between the offsets of two consecutive messages.
+MAX_OFFSET_GAP = 1 << 36
 # Searching the encoded message for the TTL header avoids decoding most messages.
 _may_expire = re.compile(rb"-[Tt][Tt][Ll]").search
 

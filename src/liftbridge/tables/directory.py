@@ -14,9 +14,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
-from liftbridge.broker.datadir.offline import OfflineDirectory, OfflineDirectoryError, Purpose
-from liftbridge.broker.metadata.journal_format import JournalError
-from liftbridge.broker.metadata.stored_state import read_stored_state
+from liftbridge.broker.metadata.stored_state import StoredStateError, read_stored_state
+from liftbridge.broker.offline.directory import OfflineDirectory, OfflineDirectoryError, Purpose
 from liftbridge.client.arrow.query import TableQuery
 from liftbridge.client.arrow.table import MessageChunk, SourceItem, TableError
 from liftbridge.client.errors import NotFoundError, Reason
@@ -113,5 +112,5 @@ def _streams(path: Path) -> Mapping[str, StreamRecord]:
         raise TableError(f"{path} has no directory `{METADATA_DIRECTORY}`: {advice}")
     try:
         return read_stored_state(path)[1].streams
-    except JournalError as error:
+    except StoredStateError as error:
         raise TableError(f"{error}; {advice}") from error

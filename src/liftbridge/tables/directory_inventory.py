@@ -12,17 +12,16 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import cached_property, partial
 
-from liftbridge.broker.datadir.manifest import newest_timestamp, promise_of
-from liftbridge.broker.datadir.offline import OfflineDirectory
-from liftbridge.broker.datadir.revision import server_id_in
-from liftbridge.broker.partitions.reading.decoding import messages_in
-from liftbridge.broker.partitions.reading.inventory import LogSurvey
+from liftbridge.broker.offline.directory import OfflineDirectory
+from liftbridge.broker.offline.promises import newest_timestamp, promise_of
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log.lost_offsets import read_lost_offsets
 from liftbridge.log.manifest import ManifestEntry
+from liftbridge.log.survey import LogSurvey
 from liftbridge.native._table import PartitionScanCursor
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.coverage import Cause, Inventory
+from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 from liftbridge.tables.partition_files import PartitionSegmentReader
 
 
@@ -64,12 +63,9 @@ class DirectoryInventory:
     def _beyond_end(self, partition: PartitionRecord) -> Cause | None:
         if self._stream is not None and self._stream.mirror is not None:
             return Cause.MIRROR_LAGS
-        is_behind = self._server_id in partition.replicas and self._server_id not in partition.isr
+        server = self._directory.server_id
+        is_behind = server in partition.replicas and server not in partition.isr
         return None if self._directory.has_server and not is_behind else Cause.NOT_IN_DIRECTORY
-
-    @cached_property
-    def _server_id(self) -> str:
-        return server_id_in(self._directory.path)
 
     @cached_property
     def _last_activity(self) -> int:
@@ -79,5 +75,6 @@ class DirectoryInventory:
 def _first_message(files: PartitionSegmentReader, now: int, offsets: range) -> api_pb2.Message | None:
     for frames in files.read(PartitionScanCursor(offsets.start, offsets.stop - 1), now) if offsets else ():
         if frames and not isinstance(frames, range):
-            return next(messages_in(bytes(frames)))
+            size = PREFIX.unpack_from(frames)[1]
+            return api_pb2.Message.FromString(bytes(frames[PREFIX_SIZE : PREFIX_SIZE + size]))
     return None

@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, BatchCodec, LogSegment, first_offset_since
-from liftbridge.broker.datadir.manifest import promise_of
+from liftbridge.broker.offline.promises import promise_of
 from liftbridge.client.arrow.table import TableError
 from liftbridge.log.encryption_keys import MasterKeyError, MasterKeyring, MissingKeyError, key_of
 from liftbridge.log.errors import LogError

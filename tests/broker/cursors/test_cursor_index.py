@@ -10,11 +10,11 @@ import pytest
 from rounds import soak
 
 from liftbridge.broker.cursors.index import CursorIndex
-from liftbridge.broker.cursors.positions import CursorPosition, encode
 from liftbridge.broker.cursors.table import CACHE_BYTES, CursorTable, CursorTableError
 from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.stream_state.cursor_positions import CursorPosition, encode
 
 MEMORY = 100_000
 READ_AT_ONCE = 500

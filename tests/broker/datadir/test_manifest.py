@@ -9,8 +9,9 @@ import pytest
 from log_helpers import KEY, STREAM, numbered, open_log, segments, write_old_note
 
 from liftbridge.broker.datadir.boot_marker import remember_boot
-from liftbridge.broker.datadir.manifest import load_manifest, promise_of, store_manifest
+from liftbridge.broker.datadir.manifest import load_manifest, store_manifest
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
+from liftbridge.broker.offline.promises import promise_of
 from liftbridge.log.manifest import UNKNOWN_START, Manifest, ManifestEntry
 
 ENTRY = ManifestEntry(90, 50, 7, 10, True, ((1, 10), (2, 40), (3, 50), (4, 90)))

@@ -23,14 +23,14 @@ from liftbridge.admin.errors import CommandError
 from liftbridge.admin.recovery import planned_recovery
 from liftbridge.broker.datadir.boot_marker import BOOT_FILE, boot_id, power_may_be_lost
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.datadir.offline import (
+from liftbridge.broker.datadir.write_ahead import WriteAheadStatus, check_write_ahead, expected_id
+from liftbridge.broker.offline.directory import (
     Obstacle,
     OfflineDirectory,
     OfflineDirectoryError,
     Purpose,
     find_obstacle,
 )
-from liftbridge.broker.datadir.write_ahead import WriteAheadStatus, check_write_ahead, expected_id
 from liftbridge.client import sync
 from liftbridge.log.files import log_directory, segment_path
 from liftbridge.log.write_ahead_file import key_of_identity, read_content

@@ -5,7 +5,8 @@ import sys
 
 PROGRAM = """
 import gc, os, signal, sys
-from liftbridge.cli.servers.server import run_server
+from liftbridge.broker.foreground import run_in_foreground
+from liftbridge.cli.servers.server import status_of
 
 def started(addresses):
     print(gc.get_freeze_count(), len(gc.get_objects()), gc.get_threshold()[0], flush=True)
@@ -14,7 +15,7 @@ def started(addresses):
 flags = {"nats.embedded": True, "clustering.raft.bootstrap.seed": True, "listen": "127.0.0.1:0"}
 flags["data.dir"] = sys.argv[1]
 gc.set_threshold(1234)
-raise SystemExit(run_server(None, flags, embedded_port=0, started=started))
+raise SystemExit(status_of(lambda: run_in_foreground(None, flags, embedded_port=0, started=started)))
 """
 
 

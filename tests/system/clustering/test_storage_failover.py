@@ -7,7 +7,7 @@ from calls import create, publish
 from rounds import soak
 from servers import NO_FAILOVER, SLOW_FAILOVER, Servers, described, until, values
 
-from liftbridge.broker.datadir.manifest import promise_of
+from liftbridge.broker.offline.promises import promise_of
 from liftbridge.proto import api_pb2
 
 # More than any disk has, so no message may be stored.

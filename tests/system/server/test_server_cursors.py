@@ -27,9 +27,9 @@ from gufo.liftbridge.client import LiftbridgeClient
 from harness import Nats, Server
 from rounds import soak
 
-from liftbridge.broker.cursors.positions import CursorPosition
 from liftbridge.broker.cursors.table import CursorTable, CursorTableError
 from liftbridge.proto import api_pb2, internal_pb2
+from liftbridge.stream_state.cursor_positions import CursorPosition
 
 CURSORS = "__cursors"
 

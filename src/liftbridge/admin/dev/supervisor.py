@@ -24,13 +24,13 @@ from typing import IO
 import trio
 
 from liftbridge.admin.dev.settings import DevServerSettings, directory, overrides
-from liftbridge.admin.errors import ExitStatus
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.broker.config import SECRET_VARIABLES, load
 from liftbridge.broker.obs import logs
-from liftbridge.broker.services import ServerStartError, background
 from liftbridge.net.nats.embedded import EmbeddedNats
 from liftbridge.util.durable_files import make_directory
 from liftbridge.util.launcher import COMMAND, ServerProcess
+from liftbridge.util.nurseries import background
 
 RESTART_DELAY = 10.0
 """Seconds until a server that has exited is restarted. This leaves time for its partitions to fail over."""
@@ -115,7 +115,7 @@ def _prepare_server(options: DevServerSettings, number: int, nats: str) -> Super
 async def _keep_running(member: SupervisedServer, reading: trio.Nursery, log: Callable[[str], None]) -> None:
     """Run a server and restart it whenever it exits, unless it was removed from the cluster.
 
-    Raises ServerStartError if the first start fails.
+    Raises CommandError if the first start fails.
     """
     process = member.process
     while True:
@@ -130,7 +130,7 @@ async def _keep_running(member: SupervisedServer, reading: trio.Nursery, log: Ca
             if member.up.is_set():
                 log(f"{member.name} failed to restart and stays down")
                 return
-            raise ServerStartError(f"{member.name} failed to start; its log above shows why")
+            raise CommandError(f"{member.name} failed to start; its log above shows why")
         member.port = ready.port
         member.up.set()
         await _in_own_thread(process.wait)

@@ -1,3 +1,3 @@
-"""Operations on log files: finding, reading, repairing, comparing and republishing them."""
+"""Operations on log files: finding, reading, comparing and republishing them."""
 
 LOG_DIRECTORIES = "a data directory, its streams directory, the directory of a stream, or that of a partition"

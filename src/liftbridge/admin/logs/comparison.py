@@ -12,7 +12,7 @@ from pathlib import Path
 
 from liftbridge import client as lc
 from liftbridge.admin.logs.files import partition_directory, read_records
-from liftbridge.broker.datadir.manifest import promise_of
+from liftbridge.broker.offline.promises import promise_of
 from liftbridge.client import Message, PartitionContents
 from liftbridge.log.inspect import LogInspector
 from liftbridge.log.inspection_results import InspectionFinding

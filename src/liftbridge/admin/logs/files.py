@@ -1,36 +1,24 @@
-"""Finds partition logs in a data directory, reads their records, and repairs them, without a server."""
+"""Finds partition logs in a data directory and reads their records, without a server."""
 
 from __future__ import annotations
 
 import os
 import uuid
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from liftbridge._log import BatchCodec
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.logs import LOG_DIRECTORIES
-from liftbridge.broker.datadir.manifest import (
-    complete_migration,
-    mark_unrecorded,
-    promised_logs,
-)
-from liftbridge.broker.datadir.offline import OfflineDirectory, Purpose
-from liftbridge.broker.datadir.revision import server_id_in
-from liftbridge.broker.metadata.journal import JournalError
-from liftbridge.broker.metadata.stored_state import read_stored_state
-from liftbridge.core.metadata.model import StreamRecord
-from liftbridge.core.offset_ranges import joined
-from liftbridge.log.accept_loss import RepairedSegment, repair
+from liftbridge.broker.offline.directory import OfflineDirectory, Purpose
+from liftbridge.broker.offline.promises import promised_logs
 from liftbridge.log.encryption_keys import MasterKeyring, key_of, unwrap
 from liftbridge.log.errors import LogError
-from liftbridge.log.files import LogKey, log_key
+from liftbridge.log.files import log_key
 from liftbridge.log.header import KEY_SLOTS
-from liftbridge.log.inspect import InspectionFinding, LogInspector, is_segment_name
+from liftbridge.log.inspect import InspectionFinding, LogInspector, is_segment_name, segment_files
 from liftbridge.log.inspection_results import InspectedBatch, InspectedSegment
 from liftbridge.log.layout import HEADER_BLOCK, ParsedLogRecord, parse_records
-from liftbridge.log.manifest import Manifest
-from liftbridge.log.segments import PassThroughCodecFactory
 from liftbridge.log.set_aside import is_set_aside
 
 
@@ -117,11 +105,6 @@ def read_records(
             yield from (record for record in records if record.offset >= inspector.first_offset)
 
 
-def segment_files(partition: Path) -> list[Path]:
-    """Return the segments of a log, the oldest first."""
-    return sorted(each for each in partition.glob("*.log") if is_segment_name(each.name))
-
-
 def is_encrypted(partition: Path) -> bool:
     """Whether any segment of a log is encrypted."""
     return any(map(_has_key, segment_files(partition)))
@@ -163,51 +146,3 @@ def _decrypt_records(batch: InspectedBatch, codec: BatchCodec) -> Iterator[Parse
     except ValueError as error:
         raise CommandError(f"{batch.path} cannot be read: {error}") from error
     return parse_records(header, body)
-
-
-def repair_partition(
-    directory: OfflineDirectory, partition: Path, inspector: LogInspector
-) -> Sequence[RepairedSegment]:
-    """Discard the damaged messages of a log that `inspector` has read.
-
-    Raises CommandError and OfflineDirectoryError.
-    """
-    if inspector.stream_id is None or inspector.partition is None:
-        raise CommandError(
-            f"{partition}: no segment header identifies the stream; restore one segment file from a copy"
-        )
-    key = (inspector.stream_id, inspector.partition)
-    data_dir = directory.path
-    with directory.locked() as manifest:
-        streams = _stored_streams(data_dir)
-        is_in_place = log_key(partition.absolute()) == key
-        entry = manifest.get(key) if is_in_place else None
-        # Without the metadata, leave the decision to the server that the manifest belongs to.
-        replicated = entry is not None if streams is None else is_in_place and _is_replicated(streams, key)
-        if replicated:  # recovery may write the manifest
-            mark_unrecorded(manifest, server_id_in(data_dir), streams or ())
-            complete_migration(manifest)
-        else:
-            manifest = Manifest(entries=None if entry is None else {key: entry})
-        try:
-            repaired = repair(partition, *key, PassThroughCodecFactory(), manifest, replicated=replicated)
-        except LogError as error:
-            raise CommandError(str(error)) from error
-        if left := [damage for each in repaired if not each.is_rewritten for damage in each.damage]:
-            accepted = joined((each.first_offset, each.next_offset) for each in left)
-            manifest.put(key, manifest.promise_of(key)._replace(accepted=accepted))
-            manifest.flush()
-    return repaired
-
-
-def _is_replicated(streams: Collection[StreamRecord], key: LogKey) -> bool:
-    partitions = (each for stream in streams if stream.stream_id == key[0] for each in stream.partitions)
-    return any(each.id == key[1] and len(each.replicas) > 1 for each in partitions)
-
-
-def _stored_streams(data_dir: Path) -> Collection[StreamRecord] | None:
-    """Return the streams in the metadata of a data directory, or None if that cannot be read."""
-    try:
-        return read_stored_state(data_dir)[1].streams.values()
-    except (JournalError, OSError):
-        return None

@@ -29,10 +29,9 @@ from liftbridge.backup.export import BLOCK_BYTES, is_unfinished
 from liftbridge.backup.plan import RestoreOptions
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.restore import StreamRestorer
-from liftbridge.broker.datadir.manifest import promise_of
-from liftbridge.broker.datadir.revision import server_id_in
-from liftbridge.broker.metadata.journal import JournalError
-from liftbridge.broker.metadata.stored_state import read_stored_state
+from liftbridge.broker.metadata.stored_state import StoredStateError, read_stored_state
+from liftbridge.broker.offline.directory import OfflineDirectory
+from liftbridge.broker.offline.promises import promise_of
 from liftbridge.core.metadata.erasures import erased_keys
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.state import ClusterState
@@ -50,7 +49,7 @@ class LogRestorer:
     """A restore of partition directories of one stream, from `offset` on."""
 
     def __init__(
-        self, data_dir: Path, partitions: Sequence[Path], offset: int, reporter: BackupReporter
+        self, data_dir: OfflineDirectory, partitions: Sequence[Path], offset: int, reporter: BackupReporter
     ) -> None:
         self._logs = {int(partition_directory(each).name): each.absolute() for each in partitions}
         self._directory = partition_directory(partitions[0]).parent
@@ -83,7 +82,7 @@ class LogRestorer:
             letters = {0: directory} if directory.is_dir() else {}
             sources.append((dead, letters, 0))
             blocks.append(Block(stream=_description_of(dead, letters)))
-        consumers = StoredConsumerState(self._data_dir, metadata, self._reporter.note)
+        consumers = StoredConsumerState(self._data_dir.path, metadata, self._reporter.note)
         self._read = consumers.read_offsets(self._report_incomplete(stream))
         for source, _, _ in sources:
             blocks += state_blocks(source.name, await _state_of(source, consumers))
@@ -140,12 +139,12 @@ class LogRestorer:
     def _find_stream(self) -> tuple[ClusterState, StreamRecord | None]:
         """Return the metadata of the data directory, and the stream if that knows it."""
         try:
-            _, metadata = read_stored_state(self._data_dir)
+            _, metadata = read_stored_state(self._data_dir.path)
             if (stream := metadata.stream_by_id(uuid.UUID(self._directory.name))) is not None:
                 return metadata, stream
         except (FileNotFoundError, ValueError):
             pass  # the files are not in a data directory
-        except JournalError as error:
+        except StoredStateError as error:
             self._reporter.note(str(error))
         self._reporter.note(
             f"no metadata describes {self._directory}, so its settings, cursors, groups and queues are left "
@@ -155,7 +154,7 @@ class LogRestorer:
 
     def _report_incomplete(self, stream: StreamRecord) -> list[PartitionKey]:
         """Report and return the partitions in which the server of these files was not in sync."""
-        server = server_id_in(self._data_dir)
+        server = self._data_dir.server_id
         given = (each for each in stream.partitions if each.id in self._logs and each.epoch)
         behind = [each.id for each in given if server and server not in (*each.isr, *each.elr)]
         for number in behind:

@@ -12,16 +12,16 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from liftbridge.admin.logs.files import read_records, segment_files
-from liftbridge.broker.cursors.positions import decode, is_current, parse_key
-from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
-from liftbridge.broker.partitions.appended_copies import MAX_OFFSET_GAP
+from liftbridge.admin.logs.files import read_records
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.queues.table import QueueStateTable
-from liftbridge.log.inspect import LogInspector
+from liftbridge.log.files import log_directory
+from liftbridge.log.inspect import LogInspector, segment_files
 from liftbridge.proto import positions_pb2, queue_state_pb2
 from liftbridge.protocol.names import BEGUN_CURSORS, CURSORS_STREAM, GROUP_CURSORS
+from liftbridge.stream_state.cursor_positions import decode, is_current, parse_key
+from liftbridge.stream_state.messages import MAX_OFFSET_GAP
 
 
 class StoredConsumerState:
@@ -30,14 +30,14 @@ class StoredConsumerState:
     def __init__(self, data_dir: Path, metadata: ClusterState, note: Callable[[str], None]) -> None:
         self.metadata = metadata
         self._cursors: defaultdict[str, list[positions_pb2.ListedCursor]] = defaultdict(list)
-        self._files = ReplicaDirectoryManager(data_dir / "streams", "")
+        self._data_dir = data_dir
         self._queues = QueueStateTable()
         stream = metadata.streams.get(CURSORS_STREAM)
         if stream is None:
             return
         values: dict[bytes, bytes] = {}
         queues_subject = f"{stream.subject.rpartition('.')[0]}.queues".encode()
-        directories = [self._files.directory(stream.stream_id, each.id) for each in stream.partitions]
+        directories = [log_directory(data_dir, (stream.stream_id, each.id)) for each in stream.partitions]
         if not all(map(Path.is_dir, directories)):
             note(
                 f"{data_dir} lacks partitions of {CURSORS_STREAM}, so cursors, groups and queues may be lost"
@@ -77,7 +77,8 @@ class StoredConsumerState:
                     where in incomplete and not cursor.cursor_id.startswith(BEGUN_CURSORS)
                 )
                 if is_offset and cursor.offset >= read.get(where, 0):
-                    bases = (int(each.stem) for each in segment_files(self._files.directory(*where)))
+                    segments = segment_files(log_directory(self._data_dir, where))
+                    bases = (int(each.stem) for each in segments)
                     if cursor.offset < max(bases, default=0) + MAX_OFFSET_GAP:
                         read[where] = cursor.offset + 1
         return read

@@ -16,7 +16,6 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.cursors.positions import CursorPosition
 from liftbridge.broker.cursors.store import Cursors, CursorStore, finish_all
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.stream_info.lookup import StreamPartition
@@ -25,6 +24,7 @@ from liftbridge.net.rpc import RpcFailedError, Status
 from liftbridge.net.rpc.errors import ErrorStatus, reason_of, relayed_error
 from liftbridge.proto.positions_pb2 import BatchedCursor, CursorBatch, CursorResults
 from liftbridge.protocol.reasons import Reason
+from liftbridge.stream_state.cursor_positions import CursorPosition
 
 SET = PeerRequest("cursors.set", CursorBatch, CursorResults)
 FETCH = PeerRequest("cursors.fetch", CursorBatch, CursorResults)

@@ -31,11 +31,11 @@ from pathlib import Path
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.cursors.positions import CursorPosition, decode
 from liftbridge.broker.cursors.table import CACHE_BYTES, CursorTable, CursorTableError
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, Log
+from liftbridge.stream_state.cursor_positions import CursorPosition, decode
 
 # The memory that one entry uses, excluding its key, measured with CPython 3.11.
 ENTRY_BYTES = 290

@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from liftbridge.broker.cursors.index import CursorIndex
-from liftbridge.broker.cursors.positions import is_current, parse_key
 from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE, NO_POSITION, CursorStore
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.stream_info.lookup import StreamPartition
@@ -22,6 +21,7 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import internal_pb2, positions_pb2
 from liftbridge.protocol.names import GROUP_CURSORS
+from liftbridge.stream_state.cursor_positions import is_current, parse_key
 
 LIST = PeerRequest("cursors.list", internal_pb2.CursorQuery, positions_pb2.CursorList)
 # The maximum number of cursors in one page.

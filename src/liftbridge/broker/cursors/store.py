@@ -3,7 +3,7 @@
 Each cursor is a message. Its key identifies the cursor, and the key's CRC-32 selects the partition, as in
 the clients. The newest message for a key holds its value. Compaction keeps only that one, so the size of the
 log depends on the number of cursors. A position belongs to one stream, and not to later streams with the
-same name (`positions.py`).
+same name (`stream_state/cursor_positions.py`).
 
 To set cursors, the leader of their partition checks them, appends them in one write, and waits until they
 are committed under the stream's sync policy. To fetch cursors, it verifies that it still leads the partition,
@@ -35,13 +35,6 @@ import trio
 
 from liftbridge.broker.cursors.group_instances import GroupInstanceIndex
 from liftbridge.broker.cursors.index import CursorIndex, CursorsDamagedError
-from liftbridge.broker.cursors.positions import (
-    CursorPosition,
-    encode,
-    is_current,
-    is_obsolete,
-    new_position,
-)
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, NotPartitionLeaderError
 from liftbridge.broker.metadata.controller import MetadataController
@@ -60,6 +53,13 @@ from liftbridge.proto.positions_pb2 import BatchedCursor, CursorBatch
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import GROUP_CURSORS, STREAM_CREATED_HEADER
 from liftbridge.protocol.reasons import Reason
+from liftbridge.stream_state.cursor_positions import (
+    CursorPosition,
+    encode,
+    is_current,
+    is_obsolete,
+    new_position,
+)
 from liftbridge.util.containment import report_failure
 
 # The timeout of a call without a deadline.

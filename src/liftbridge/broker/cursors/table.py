@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from liftbridge.broker.cursors.positions import CursorPosition
+from liftbridge.stream_state.cursor_positions import CursorPosition
 
 # The memory that SQLite uses for one table.
 CACHE_BYTES = 1 << 20

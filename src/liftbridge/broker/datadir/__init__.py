@@ -4,7 +4,6 @@
   identity in the metadata when that file is lost.
 - `format_version.py` keeps out releases that would misread the directory.
 - `service.py` starts the tasks that watch the disk and the clock.
-- `offline.py` opens the directory for every command that does without a server.
 - `boot_marker.py` detects whether the machine may have lost power since the last run. `write_ahead.py` finds
   out whether acked messages are only in the write-ahead log.
 - `clock.py` detects jumps of the machine's clock.

@@ -13,10 +13,8 @@ from __future__ import annotations
 import uuid
 from pathlib import Path
 
-from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectoryError
+from liftbridge.broker.datadir.identity import IMPORT_FILE, METADATA_DIRECTORY, DataDirectoryError
 
-# The progress of an import (importing/unfinished.py). The file exists until the import is complete.
-IMPORT_FILE = "import"
 _RAFT_FILES = ("raft/raft.db", "raft/snapshots")
 _CHECKPOINTS = ("leader-epoch-checkpoint", "replication-offset-checkpoint")
 

@@ -49,6 +49,8 @@ logger = logging.getLogger("liftbridge.identity")
 LOCK_FILE = "lock"
 STATE_FILE = "liftbridge"
 METADATA_DIRECTORY = "metadata"
+# The progress of an import (importing/unfinished.py). The file exists until the import is complete.
+IMPORT_FILE = "import"
 MAX_ID_LENGTH = 128
 _ID_ALPHABET = string.ascii_letters + string.digits
 # An id becomes a token of NATS subjects and appears in log lines.

@@ -22,7 +22,6 @@ import logging
 import uuid
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from functools import lru_cache
 from pathlib import Path
 
 from liftbridge.broker.datadir.boot_marker import power_may_be_lost
@@ -31,14 +30,8 @@ from liftbridge.broker.datadir.revision import stored_revision
 from liftbridge.core.metadata.features import MANIFEST_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log import has_log_files
-from liftbridge.log.files import LogKey, log_directory, log_key, stored_logs
-from liftbridge.log.manifest import (
-    MANIFEST_FILE,
-    UNKNOWN_START,
-    Manifest,
-    ManifestEntry,
-    read_manifest,
-)
+from liftbridge.log.files import LogKey, log_directory, stored_logs
+from liftbridge.log.manifest import MANIFEST_FILE, UNKNOWN_START, Manifest, ManifestEntry, read_manifest
 from liftbridge.util.durable_files import sync_directory
 
 OLD_INVENTORY_FILE = "replicas"
@@ -73,39 +66,6 @@ def load_manifest(data_dir: Path) -> Manifest:
     if is_intact:
         manifest.set_write_ahead_id(content.write_ahead_id)
     return manifest
-
-
-def promise_of(directory: Path) -> ManifestEntry | None:
-    """Return the entry of the log in a directory, for tools that read the files of any server."""
-    directory = directory.absolute()
-    key = log_key(directory)
-    return None if key is None else _current_manifest(directory.parent.parent.parent).get(key)
-
-
-def promised_logs(data_dir: Path) -> list[Path]:
-    """Return the directories of all logs in the manifest, whether they exist or not."""
-    return [log_directory(data_dir, key) for key in _current_manifest(data_dir).logs()]
-
-
-def newest_timestamp(data_dir: Path) -> int:
-    """Return the time of the newest message that the manifest knows of in any log, or 0."""
-    manifest = _current_manifest(data_dir)
-    return max([0, *(manifest.promise_of(key).timestamp for key in manifest.logs())])
-
-
-def _current_manifest(data_dir: Path) -> Manifest:
-    """Return the manifest, which is read again only if a file has changed."""
-    versions = []
-    for name in (MANIFEST_FILE, OLD_INVENTORY_FILE):
-        with suppress(OSError):
-            status = (data_dir / name).stat()
-            versions.append((status.st_ino, status.st_mtime_ns, status.st_size))
-    return _cached_manifest(data_dir, tuple(versions))
-
-
-@lru_cache(maxsize=1)
-def _cached_manifest(data_dir: Path, versions: object) -> Manifest:
-    return load_manifest(data_dir)
 
 
 def store_manifest(manifest: Manifest, broker: str, streams: Collection[StreamRecord]) -> None:

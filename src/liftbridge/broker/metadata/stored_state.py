@@ -25,8 +25,15 @@ from liftbridge.core.raft import EntryKind
 from liftbridge.protocol.metadata_errors import MetadataError
 
 
+class StoredStateError(JournalError):
+    """The metadata in a data directory cannot be read."""
+
+
 def read_stored_state(data_dir: Path) -> tuple[uuid.UUID, ClusterState]:
-    """Return the cluster of a data directory and its metadata. This blocks. Raises JournalError, OSError."""
+    """Return the cluster of a data directory and its metadata. This blocks.
+
+    Raises StoredStateError and OSError.
+    """
     directory = data_dir / METADATA_DIRECTORY
     state = ClusterState()
     # Recovery writes to the journal to repair crash damage, so run it on a copy.
@@ -46,6 +53,6 @@ def read_stored_state(data_dir: Path) -> tuple[uuid.UUID, ClusterState]:
                         state.apply(entry.index, operation)
         except (JournalError, ValueError) as error:
             reason = str(error).replace(copy, str(directory))
-            raise JournalError(f"the metadata in {data_dir} cannot be read: {reason}") from error
+            raise StoredStateError(f"the metadata in {data_dir} cannot be read: {reason}") from error
     assert journal.cluster_id is not None, "each journal file names its cluster"
     return journal.cluster_id, state

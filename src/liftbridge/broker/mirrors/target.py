@@ -19,7 +19,7 @@ import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
-from liftbridge.broker.partitions.appended_copies import MAX_OFFSET_GAP, append_copies
+from liftbridge.broker.partitions.appended_copies import append_copies
 from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
@@ -29,6 +29,7 @@ from liftbridge.core.offset_ranges import OffsetRanges
 from liftbridge.log import Log
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.stream_state.messages import MAX_OFFSET_GAP
 
 UNCOMMITTED_BYTES = 8 << 20
 

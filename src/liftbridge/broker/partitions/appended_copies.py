@@ -22,10 +22,9 @@ from liftbridge.native._wire import ttl_of
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import invalid
 from liftbridge.protocol.names import ADDED_HEADERS
+from liftbridge.stream_state.messages import MAX_OFFSET_GAP
 
 BATCH_BYTES = 256 << 10
-# The largest gap allowed between the offsets of two consecutive messages.
-MAX_OFFSET_GAP = 1 << 36
 _CONTINUED = api_pb2.Message(continued=True).SerializeToString()
 
 

@@ -36,7 +36,7 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
 from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.forwarding.errors import not_leader
-from liftbridge.broker.partitions.appended_copies import MAX_OFFSET_GAP, append_copies
+from liftbridge.broker.partitions.appended_copies import append_copies
 from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.availability import led_elsewhere_error
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
@@ -71,6 +71,7 @@ from liftbridge.stream_state.description import (
     with_settings,
 )
 from liftbridge.stream_state.kinds import KINDS, ConsumerStateStoreSet, without_ordered_queues
+from liftbridge.stream_state.messages import MAX_OFFSET_GAP
 from liftbridge.stream_state.state import import_state, read_page
 
 # How long the creation of a stream waits for the leaders.

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from datetime import datetime, timezone
 from pathlib import Path
 
-from liftbridge.broker.datadir.manifest import promise_of
-from liftbridge.broker.datadir.offline import OfflineDirectory
+from liftbridge.broker.offline.directory import OfflineDirectory
+from liftbridge.broker.offline.promises import promise_of
 from liftbridge.cli.logs import DAMAGED, INTACT
 from liftbridge.log.inspect import (
     InspectedBatch,

@@ -25,7 +25,7 @@ from liftbridge.cli.logs import INTACT, UNUSABLE
 from liftbridge.cli.transfer.restore import add_overrides, restore_choices
 
 if TYPE_CHECKING:
-    from liftbridge.broker.datadir.offline import OfflineDirectory
+    from liftbridge.broker.offline.directory import OfflineDirectory
 
 _VERIFY_HELP = """Check every file of the logs under DIR. For each problem, report its location, the affected
 offsets, its meaning and the next step. Nothing is modified, and a server may be running."""
@@ -133,7 +133,7 @@ def _natural(text: str) -> int:
 
 def _run(action: str, options: argparse.Namespace) -> int:
     from liftbridge.admin.logs.files import find_partitions, open_directory_of
-    from liftbridge.broker.datadir.offline import OfflineDirectoryError, Purpose
+    from liftbridge.broker.offline.directory import OfflineDirectoryError, Purpose
     from liftbridge.cli.logs.dump import dump_all
     from liftbridge.cli.logs.repair import repair_all
     from liftbridge.cli.logs.verify import verify_all
@@ -172,7 +172,7 @@ def _restore(options: argparse.Namespace, directory: OfflineDirectory, partition
         if len({path.absolute().parent for path in partitions}) > 1:
             text = f"{options.directory} has several streams; name the directory of one of them"
             raise CommandError(text, ExitStatus.USAGE)
-        restorer = LogRestorer(directory.path, partitions, options.offset, TerminalReporter())
+        restorer = LogRestorer(directory, partitions, options.offset, TerminalReporter())
         choices = restore_choices(options, name=options.stream, what="copy")
         total = await restorer.run(client, choices, options.timeout)
         output.result(

@@ -12,9 +12,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from liftbridge.admin.logs.files import repair_partition
-from liftbridge.broker.datadir.manifest import promise_of
-from liftbridge.broker.datadir.offline import Obstacle, OfflineDirectory
+from liftbridge.broker.offline.directory import Obstacle, OfflineDirectory
+from liftbridge.broker.offline.promises import promise_of
+from liftbridge.broker.offline.repair import repair_partition
 from liftbridge.cli.common.output import note
 from liftbridge.cli.logs.dump import finding_as_text
 from liftbridge.log import DamagedLogRange

@@ -18,8 +18,8 @@ from liftbridge import client as lc
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.logs.comparison import LogComparisonResult, OffsetRanges, compare_partition
 from liftbridge.admin.logs.files import partition_directory
-from liftbridge.broker.datadir.manifest import promise_of
-from liftbridge.broker.datadir.offline import Obstacle, OfflineDirectory
+from liftbridge.broker.offline.directory import Obstacle, OfflineDirectory
+from liftbridge.broker.offline.promises import promise_of
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
 from liftbridge.cli.logs import DAMAGED, INTACT, UNUSABLE

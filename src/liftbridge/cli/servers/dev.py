@@ -27,7 +27,7 @@ from liftbridge.cli.common.session import completes
 
 if TYPE_CHECKING:
     from liftbridge.admin.dev.supervisor import SupervisedServer
-    from liftbridge.broker.app import ServerAddresses
+    from liftbridge.util.launcher import ServerReadyNotification
 
 
 def parser() -> argparse.ArgumentParser:
@@ -72,7 +72,8 @@ def _run(options: argparse.Namespace) -> int:
     from liftbridge.admin.dev.nats_probe import running_nats
     from liftbridge.admin.errors import CommandError
     from liftbridge.broker.config import ConfigError, namespace_of
-    from liftbridge.cli.servers.server import run_server
+    from liftbridge.broker.foreground import run_in_foreground
+    from liftbridge.cli.servers.server import status_of
 
     if options.member is not None:
         return _run_member(options.member)
@@ -105,29 +106,26 @@ def _run(options: argparse.Namespace) -> int:
     if options.nodes > 1:
         return _run_cluster(options, settings)
 
-    def started(addresses: ServerAddresses) -> None:
-        _start_console(options, [f"{addresses.grpc_host}:{addresses.grpc_port}"])
+    def started(addresses: ServerReadyNotification) -> None:
+        _start_console(options, [f"{addresses.host}:{addresses.port}"])
         print(welcome(addresses, options), flush=True)
 
-    return run_server(
-        None,
-        overrides(settings),
-        embedded_host="127.0.0.1",
-        embedded_port=options.nats_port,
-        started=started,
+    flags = overrides(settings)
+    return status_of(
+        lambda: run_in_foreground(
+            None, flags, embedded_host="127.0.0.1", embedded_port=options.nats_port, started=started
+        )
     )
 
 
-def welcome(addresses: ServerAddresses, options: argparse.Namespace) -> str:
+def welcome(addresses: ServerReadyNotification, options: argparse.Namespace) -> str:
     """Return the text that is printed once a single server is ready."""
-    from liftbridge.util.printable import hide_users
-
-    server = "" if addresses.grpc_port == 9292 else f" --server {addresses.grpc_host}:{addresses.grpc_port}"
+    server = "" if addresses.port == 9292 else f" --server {addresses.host}:{addresses.port}"
     liftbridge = _program()
     return f"""
 liftbridge is up
-{_console_line(options)}    gRPC   {addresses.grpc_host}:{addresses.grpc_port}
-    NATS   {hide_users(", ".join(addresses.nats))}{_nats_remark(options)}
+{_console_line(options)}    gRPC   {addresses.host}:{addresses.port}
+    NATS   {", ".join(addresses.nats)}{_nats_remark(options)}
     data   {options.data_dir}
 
 Try, in another terminal:

@@ -52,7 +52,6 @@ def run(options: argparse.Namespace) -> int:
     """Import the directories and return the exit status."""
     from liftbridge.broker.config import ConfigError, load
     from liftbridge.broker.datadir.identity import DataDirectoryError
-    from liftbridge.broker.metadata.journal import JournalError
     from liftbridge.importing.errors import DataImportError
     from liftbridge.importing.importer import DataDirectoryImporter, ImportReporter
     from liftbridge.log.errors import LogError
@@ -66,7 +65,7 @@ def run(options: argparse.Namespace) -> int:
             imported = importer.run(options.directories)
     except ConfigError as error:
         return fail(options, ExitStatus.USAGE, str(error))
-    except (DataImportError, DataDirectoryError, LogError, JournalError) as error:
+    except (DataImportError, DataDirectoryError, LogError) as error:
         return fail(options, ExitStatus.FAILED, str(error))
     except OSError as error:
         text = f"{error}; fix the cause and run the command again to continue"

@@ -25,7 +25,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum, auto
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
 from liftbridge.broker.datadir.boot_marker import forget_boot
@@ -33,6 +33,7 @@ from liftbridge.broker.datadir.format_version import NewerFormatError, read_form
 from liftbridge.broker.datadir.identity import LOCK_FILE
 from liftbridge.broker.datadir.manifest import load_manifest
 from liftbridge.broker.datadir.reserve import write_with_reserve
+from liftbridge.broker.datadir.revision import server_id_in
 from liftbridge.broker.datadir.write_ahead import WriteAheadStatus, check_write_ahead, expected_id
 from liftbridge.log import WriteAheadLog
 from liftbridge.log.files import log_directory
@@ -102,6 +103,11 @@ class OfflineDirectory:
         if (obstacle := find_obstacle(purpose, directory.write_ahead, bool(shifting))) is not None:
             raise OfflineDirectoryError("; ".join(directory.describe(obstacle)))
         return directory
+
+    @cached_property
+    def server_id(self) -> str:
+        """The id of the server that the directory belongs to, or "" if that is unknown."""
+        return server_id_in(self.path)
 
     def describe(self, obstacle: Obstacle) -> tuple[str, str]:
         """Return what is wrong, and the next step."""
