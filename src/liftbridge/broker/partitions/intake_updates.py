@@ -9,7 +9,7 @@ import uuid
 from collections.abc import Iterable, Mapping
 
 from liftbridge.broker.partitions.local_stream import LocalStream
-from liftbridge.broker.partitions.replica.nats_intake import IntakeRegistry
+from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.runner import ReplicaNursery
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.state import ClusterState

@@ -195,7 +195,7 @@ class ReplicaLifecycle:
         if partition.subscribes_to_nats:
             await Takeover(partition, role, self._restorer).run()
         elif not role.ended:
-            partition.intake.lead_without_nats(role.committer)
+            partition.intake.leader.lead_without_nats(role.committer)
         if partition.is_resumed and not role.ended:
             # The pause may have outlasted a restart, after which the cleaner needs an interval to get here.
             partition.is_resumed = False

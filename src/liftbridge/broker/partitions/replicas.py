@@ -40,7 +40,7 @@ from liftbridge.broker.partitions.maintenance.jobs import MaintenanceJobs
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.partitions.removal import ReplicaRemover
 from liftbridge.broker.partitions.replica import candidacy
-from liftbridge.broker.partitions.replica.nats_intake import IntakeRegistry
+from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.routes import PublishRoutes

@@ -26,7 +26,7 @@ from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
 from liftbridge.broker.partitions.local_stream import LocalStream
 from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
 from liftbridge.broker.partitions.replica import candidacy
-from liftbridge.broker.partitions.replica.nats_intake import IntakeRegistry
+from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.routes import PublishRoutes

@@ -40,7 +40,7 @@ from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.reading.erasure_guard import ErasureGuard
 from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
-from liftbridge.broker.partitions.replica.nats_intake import IntakeRegistry
+from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.partitions.runner import ReplicaNursery

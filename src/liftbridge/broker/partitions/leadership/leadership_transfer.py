@@ -271,7 +271,7 @@ class LeadershipTransfer:
                         await self._propose_successors(changes, propose)
                 finally:
                     for _, intake in held:
-                        intake.resume()
+                        intake.leader.resume()
 
     async def _propose_successors(self, changes: Sequence[LeaderChange], propose: _Propose) -> None:
         """Propose the changes that lose no acked message, and wait until the successors have taken over."""
@@ -299,7 +299,7 @@ class LeadershipTransfer:
             partition is None
             or role is None
             or role.followers is None
-            or not partition.intake.begin_transfer()
+            or not partition.intake.leader.begin_transfer()
         ):
             return None
         return role, partition.intake

@@ -32,8 +32,9 @@ from liftbridge.broker.partitions.leadership.standby_recovery import (
     describe,
 )
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
+from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
-from liftbridge.broker.partitions.replica.nats_intake import IntakeRegistry, NatsIntake
+from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.partitions.replicas import ReplicaManager
@@ -159,7 +160,7 @@ class StandbyCoordinator:
         """Make leaders fetch their messages from a listener, because a migration reorders their own."""
         for intake in self.intakes.watched:
             if intake.state is IntakeState.STORING and intake.standby and intake.standby.complete_listeners:
-                intake.fall_behind()
+                intake.leader.fall_behind()
 
     async def _update_intakes(self) -> None:
         """Update the watched intakes and queue their announcements. This does not wait for NATS."""
@@ -174,7 +175,7 @@ class StandbyCoordinator:
                 if is_due and intake.take_announcement() and len(stream.partitions) > 1:
                     announced.add(stream.stream_id)
                 _update(intake)
-                if intake.may_listen:
+                if intake.listener.may_listen:
                     subjects.update(stream.partition_subjects(intake.replica.metadata.id))
                 if intake.standby is None and intake.coverage.open is None:
                     self.intakes.watched.pop(intake, None)
@@ -401,9 +402,9 @@ def _update(intake: NatsIntake) -> None:
     role = intake.replica.role
     standby = intake.standby
     if isinstance(role, FollowerRole):
-        intake.listen()
+        intake.listener.listen()
     elif isinstance(role, LeaderRole):
-        intake.set_write_problem(role.write_problem)
+        intake.leader.set_write_problem(role.write_problem)
         intake.end_gap_if_covered(role.write_problem)
     is_storing = intake.state is IntakeState.STORING
     if intake.gets_no_ack and (is_storing or not intake.has_listeners):  # otherwise a listener may fill it

@@ -69,7 +69,7 @@ class StandbyRestorer:
         connection = intake.replica.services.ingest.connection
         if not isinstance(role, LeaderRole):
             return
-        intake.set_write_problem(role.write_problem)
+        intake.leader.set_write_problem(role.write_problem)
         is_possible = (
             connection.is_intact and not connection.links.is_migrating and intake not in self._running
         )
@@ -144,7 +144,7 @@ class StandbyRecovery:
             intake.coverage.discard()
         if standby.has_overflowed:
             intake.begin_gap(standby.held_since, NO_MEMORY)
-        intake.recovered()
+        intake.leader.recovered()
         if count := self._replica.log.next_offset - first:
             self._replica.services.role_changes.info("%s has stored %d held messages", self._replica, count)
 

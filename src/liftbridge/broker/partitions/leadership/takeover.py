@@ -72,7 +72,7 @@ class Takeover:
         if not plan.is_covered:
             self._begin_gap(since, predecessor)
         try:
-            await intake.start(role.committer, plan.start, group)
+            await intake.leader.start(role.committer, plan.start, group)
             if plan.takes and plan.start is IntakeEvent.START_MERGE:
                 # NATS needs time to learn of new subscriptions. A complete standby has had them for longer.
                 await trio.sleep(0 if self._is_complete else USUAL_SKEW)
@@ -96,7 +96,7 @@ class Takeover:
                     plan.start is IntakeEvent.START and self._connection.interruptions != interruptions
                 ):
                     intake.leave_queue_group()
-                intake.started(held, is_whole=is_whole)
+                intake.leader.started(held, is_whole=is_whole)
         await self._restorer.restore(intake)
 
     def _covered_until(self) -> int:

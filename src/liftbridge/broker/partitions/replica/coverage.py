@@ -25,6 +25,8 @@ DEAD_MEMBER_NS = 360 * 10**9
 # If a leader keeps storing some messages during a gap, its successor could not detect the gap from the log.
 # Such a gap is therefore recorded in advance, this many ns into the future.
 RECORDED_AHEAD_NS = 60 * 10**9
+CANNOT_WRITE = "its leader could not write"
+LOST_NATS = "its leader had lost the connection to NATS"
 NO_LISTENER = "no other replica was listening, or could be reached"
 _EARLIER = "its leader was absent or could not store them, before the stream was known to get such messages"
 

@@ -155,7 +155,7 @@ class LeaderRole(ReplicaRole):
         if not self.ended and self._sink.checker.readonly != metadata.readonly:
             self.committer.append()
             if metadata.readonly:
-                self._intake.store_held_now()
+                self._intake.leader.store_held_now()
             if not self.ended:
                 self._set_readonly()
 
@@ -309,7 +309,7 @@ class LeaderRole(ReplicaRole):
         self._discard_batch()
         self._replica.send_refusals(self._sink)
         if has_no_ack:
-            self._intake.on_write_failed()
+            self._intake.leader.on_write_failed()
         if self.acks_wait:  # the rest of a part may have been waiting only for this batch
             self.commit_stored()
 

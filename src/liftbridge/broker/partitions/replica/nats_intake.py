@@ -1,14 +1,13 @@
 """The intake of a replica: the one owner of its NATS subscriptions, its standby and its open gap.
 
 `core/replication/nats_intake.py` has the states and their transitions. The replica and its roles report what
-happens to them, and `broker/partitions/leadership` drives the steps that involve other servers.
+happens to them. `leader_intake.py` has the steps of a leader and `listener.py` those of a follower, and
+`broker/partitions/leadership` drives the ones that involve other servers.
 
 Invariants:
-- Only `_transition` changes the state, and the intake changes its sink only through `sink_director.py`.
+- Only `transition` changes the state, and the intake changes its sink only through `sink_director.py`.
 - A leader that may have missed messages has an open gap until it is filled or recorded (`coverage.py`).
 - After an interruption, subscriptions are in a new queue group, unless that is a load-balance group.
-- After anything that could make its buffer wrong, a listener starts over with new subscriptions. It therefore
-  never holds a message that was published before the restart, even one that NATS delivers late.
 
 Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cluster.py.
 """
@@ -17,21 +16,26 @@ from __future__ import annotations
 
 import trio
 
-from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
-from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP, SharedSubscriptions
-from liftbridge.broker.partitions.replica.coverage import DEAD_MEMBER_NS, GAP_MARGIN, Coverage
+from liftbridge.broker.partitions.replica.coverage import (
+    CANNOT_WRITE,
+    DEAD_MEMBER_NS,
+    LOST_NATS,
+    Coverage,
+)
+from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
+from liftbridge.broker.partitions.replica.leader_intake import LeaderIntake
+from liftbridge.broker.partitions.replica.listener import Listener
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.sink_director import SinkDirector
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.broker.partitions.replica.subscribing import (
     adjust,
     describe_subscription_errors,
-    listening_rules,
     new_queue_group,
     set_subscription_problems,
 )
-from liftbridge.broker.replication.held_messages import OVERFLOWED, EndedLeadership
+from liftbridge.broker.replication.held_messages import OVERFLOWED
 from liftbridge.core.replication.nats_intake import (
     HOLDING,
     LEADING,
@@ -42,61 +46,25 @@ from liftbridge.core.replication.nats_intake import (
 )
 from liftbridge.log import ReceivedBatches
 from liftbridge.native._wire import (
-    BatchCommitter,
     PartitionSink,
-    StandbyMemory,
 )
-from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.protocol.reasons import Reason
-from liftbridge.util.wakeup import Wakeup
 
 # Followers stop listening once a stream has stored this many messages, divided among its partitions, since
 # its last no-ack message, provided that `MIN_LISTENING_SECONDS` have also passed.
 MAX_MESSAGES_SINCE_NO_ACK = 1_000_000
 MIN_LISTENING_SECONDS = 10.0
-# After a change, the coordinator runs this many rounds in quick succession, which is enough for an alignment.
-QUICK_ROUNDS = 6
-_CANNOT_WRITE = "its leader could not write"
 _ONLY_FOLLOWER = (
     "NATS has delivered messages to a follower that the leader has not stored; if a NATS server hung, they "
     "may have been published earlier"
 )
-_LOST_NATS = "its leader had lost the connection to NATS"
-
-
-class IntakeRegistry:
-    """What the intakes of a server share.
-
-    Arguments:
-        max_bytes: the memory for all standbys; 0 turns listening off.
-
-    Attributes:
-        watched: the intakes with a standby or an open gap, which the `StandbyCoordinator` polls.
-        quick_rounds, wakeup: set by `poll_soon` to make the coordinator poll early.
-    """
-
-    def __init__(self, max_bytes: int, connection: NatsConnection, gaps: GapRecorder) -> None:
-        self.memory = StandbyMemory(max_bytes)
-        self.shared = SharedSubscriptions(connection, is_enabled=self.may_listen)
-        self.gaps = gaps
-        self.watched: dict[NatsIntake, None] = {}
-        self.quick_rounds = 0
-        self.wakeup = Wakeup()
-
-    @property
-    def may_listen(self) -> bool:
-        """Whether the configuration allows followers to listen."""
-        return self.memory.limit > 0
-
-    def poll_soon(self) -> None:
-        self.quick_rounds = QUICK_ROUNDS
-        self.wakeup.set()
 
 
 class NatsIntake:
     """What one replica does with the messages on its subjects.
 
     Attributes:
+        leader, listener: the steps that only a leader takes, and those that only a follower takes.
         director: has the sink, and passes held messages through it.
         standby: exists while the stream gets no-ack messages, and during a merge.
         is_first: whether this replica is about to be the first leader of a new, resumed or promoted
@@ -106,11 +74,12 @@ class NatsIntake:
 
     __slots__ = (
         "_last_no_ack",
-        "_rules",
         "coverage",
         "director",
         "is_first",
         "is_storing",
+        "leader",
+        "listener",
         "recovery_generation",
         "registry",
         "replica",
@@ -130,7 +99,8 @@ class NatsIntake:
         self.registry = registry
         self.subscriptions: NatsSubscriptions | None = None
         self.director = SinkDirector(self)
-        self._rules: tuple[object, ...] = ()  # the `listening_rules` when it began to listen
+        self.listener = Listener(self)
+        self.leader = LeaderIntake(self)
         self._last_no_ack = 0, 0.0  # the end of the log and the time, for `may_need_listeners`
 
     def __str__(self) -> str:
@@ -159,12 +129,6 @@ class NatsIntake:
         return self.gets_no_ack and is_replicated and not is_excluded and self.registry.may_listen
 
     @property
-    def may_listen(self) -> bool:
-        """Whether the replicas listen, and this one leads or could be elected."""
-        own = self.replica.services.replicator.broker
-        return self.replica.metadata.is_candidate(own) and self.has_listeners
-
-    @property
     def is_subscribed(self) -> bool:
         return self.subscriptions is not None and self.subscriptions.active
 
@@ -184,10 +148,10 @@ class NatsIntake:
 
     # -- transitions -------------------------------------------------------------------------------------
 
-    def _transition(self, *events: IntakeEvent, before_queued: bytes = b"") -> None:
+    def transition(self, *events: IntakeEvent, before_queued: bytes = b"") -> None:
         """Change the state. If that ends queueing, replay `before_queued` and then the queued messages."""
         before = self.state
-        stored_until = self._stored_until()
+        stored_until = self.stored_until()
         for event in events:
             self.state = after(self.state, event)
             self.is_storing = self.state is IntakeState.STORING
@@ -202,7 +166,7 @@ class NatsIntake:
                 self.begin_gap(self.replica.log.last_timestamp, OVERFLOWED)
             self.director.replay_queued(before_queued)
 
-    def _subscribe(self, sink: PartitionSink, group: str = "") -> NatsSubscriptions:
+    def subscribe(self, sink: PartitionSink, group: str = "") -> NatsSubscriptions:
         """Deliver messages to `sink`, on the present subscriptions if there are any.
 
         If `group` is given, the subscriptions join that queue group of another server.
@@ -234,7 +198,7 @@ class NatsIntake:
             self.subscriptions.end()
         self.director.set_sink(None)
         self.subscriptions = self.director.committer = None
-        self._transition(IntakeEvent.UNSUBSCRIBE)
+        self.transition(IntakeEvent.UNSUBSCRIBE)
         if self.standby is not None:
             self.standby.reset()
 
@@ -246,26 +210,22 @@ class NatsIntake:
         replica = self.replica
         is_leader = replica.metadata.leader == replica.services.replicator.broker
         self.is_first = is_leader and is_usable and (self.is_first or replica.stream.mirror is not None)
-        if self.state is IntakeState.LISTENING:
-            if not self.has_listeners:
-                self._report_discarded()
-            if not (is_usable and self.may_listen and self._rules == listening_rules(replica)):
-                self.unsubscribe()
+        self.listener.update(is_usable=is_usable)
         if not is_named_leader:
             self._leave_gap()
             if self.state is IntakeState.REFUSING:
                 self.unsubscribe()
         if follows:
-            self.listen()
+            self.listener.listen()
 
     def apply_settings(self) -> None:
         """Apply changed subjects and settings of the stream, or of others that share its subjects."""
-        if self.state is IntakeState.LISTENING and self._rules != listening_rules(self.replica):
+        if self.listener.has_outdated_rules:
             self.unsubscribe()
-            self.listen()
+            self.listener.listen()
         elif self.subscriptions is not None:
             adjust(self.replica, self.subscriptions)
-            self._report_subscription_errors()
+            self.report_subscription_errors()
 
     def interrupt(self, since_ns: int, *, was_silent: bool) -> None:
         """Handle the end of a link to NATS, which has delivered everything until `since_ns`."""
@@ -276,24 +236,47 @@ class NatsIntake:
             self.leave_queue_group()
         if self.state in LEADING and self.subscriptions is not None:
             is_shared = was_silent and bool(self.replica.stream.group)
-            self.begin_gap(since_ns, _LOST_NATS, lasts_ns=DEAD_MEMBER_NS if is_shared else 0)
-            self.fall_behind()
+            self.begin_gap(since_ns, LOST_NATS, lasts_ns=DEAD_MEMBER_NS if is_shared else 0)
+            self.leader.fall_behind()
 
     def leave_queue_group(self) -> None:
         """Move to a new queue group, because NATS may count a dead connection as a member of this one."""
         if self.subscriptions is not None:
             self.subscriptions.set_group(new_queue_group(self.replica))
 
+    async def wait_subscribed(self) -> None:
+        """Wait until NATS has processed a leader's subscriptions to the partition's current subjects."""
+        if self.state in LEADING and self.subscriptions is not None:
+            await self.subscriptions.wait_changed()
+
+    async def finish(self) -> None:
+        """Unsubscribe, and wait until the messages in flight have arrived."""
+        if self.subscriptions is not None:
+            await self.subscriptions.finish()
+
+    def close(self) -> None:
+        """Store what has arrived and unsubscribe, before the log is closed."""
+        if self.subscriptions is not None:
+            self.subscriptions.end()
+        if self.state is IntakeState.STARTING:
+            self.transition(IntakeEvent.STARTED)
+        self.leader.resume()
+        if self.coverage.open is None or not self.has_listeners:  # otherwise a listener has more messages
+            self.leader.store_held_now()
+        self._leave_gap()
+        self.unsubscribe()
+        self.deactivate()
+
     def on_messages(self) -> None:
         """Send the negative acks of a sink that belongs to no leader. The NATS connection calls this."""
         if self.director.sink is not None:
             self.replica.send_refusals(self.director.sink)
 
-    def _report_subscription_errors(self) -> None:
+    def report_subscription_errors(self) -> None:
         """Report the subjects that NATS refuses to a leader. The connection keeps retrying them."""
         subscriptions = self.subscriptions if self.state in LEADING else None
         if subscriptions is not None and set_subscription_problems(self.replica, subscriptions):
-            self.begin_gap(self._stored_until(), "NATS refused a subscription of its leader")
+            self.begin_gap(self.stored_until(), "NATS refused a subscription of its leader")
 
     # -- no-ack messages and gaps ------------------------------------------------------------------------
 
@@ -313,10 +296,14 @@ class NatsIntake:
         standby = self.ensure_standby()
         standby.is_for_no_ack = True
         if is_recent:
-            self._last_no_ack = self.replica.written_offset + 1, trio.current_time()
+            self.assume_recent_no_ack(self.replica.written_offset + 1)
         if self.state in LEADING:
             self.coverage.report_unreported(skips=self.has_listeners and self.state is IntakeState.STORING)
         return standby
+
+    def assume_recent_no_ack(self, log_end: int) -> None:
+        """Restart the period of `may_need_listeners`."""
+        self._last_no_ack = log_end, trio.current_time()
 
     def announce_no_ack(self) -> None:
         """Ask the coordinator to tell the stream's replicas that this leader has stored a no-ack message."""
@@ -362,7 +349,7 @@ class NatsIntake:
             self.coverage.discard()
         self.end_gap()
 
-    def _stored_until(self) -> int:
+    def stored_until(self) -> int:
         """Return a time up to which this leader has stored every message that NATS has delivered to it."""
         services = self.replica.services
         if self.state in HOLDING and self.standby is not None:
@@ -370,51 +357,7 @@ class NatsIntake:
         waited = self.replica.settings.batch_max_time
         return (services.ingest.connection.covered_until or services.clock()) - waited
 
-    # -- listening ---------------------------------------------------------------------------------------
-
-    def listen(self) -> None:
-        """Subscribe as a follower, if the partition needs listeners and NATS is available."""
-        replica = self.replica
-        if (
-            self.state is IntakeState.IDLE
-            and self.may_listen
-            and replica.services.ingest.connection.is_intact
-            and not self.registry.shared.is_taken(replica)
-        ):
-            self._rules = listening_rules(replica)
-            subscriptions = self._subscribe(replica.make_sink(self))
-            self._transition(IntakeEvent.LISTEN)
-            subscriptions.set_optional(is_optional=True)
-            subscriptions.start(self._on_subscription_errors_changed)
-            self.watch()
-        if self.standby is not None:
-            self.standby.state.follow(replica.metadata.leader_epoch)
-
-    def _on_subscription_errors_changed(self) -> None:
-        """Reset the standby when NATS refuses a subject or accepts it again. It is not aligned in between."""
-        if self.state is IntakeState.LISTENING and self.standby is not None:
-            self.standby.reset()
-            self.standby.state.follow(self.replica.metadata.leader_epoch)
-
-    def _report_discarded(self) -> None:
-        """Report the held messages as lost when listening ends, unless replication lag can explain them."""
-        standby = self.complete_standby
-        period = None if standby is None else standby.buffer.forget_messages(standby.buffer.position)
-        if period is not None and period[0] < self.replica.services.clock() - GAP_MARGIN:
-            self.coverage.report(
-                *period, "the partition was paused or made readonly while no leader stored them"
-            )
-
-    def prepare_removal(self) -> None:
-        """Drop held messages that a purge or an erasure may affect. Call this before the log hides them.
-
-        A standby that is not fully aligned is cleared, because it cannot tell an erased message from an
-        identical new one.
-        """
-        if self.state is IntakeState.LISTENING and (standby := self.standby) is not None:
-            standby.forget_duplicates()
-            if standby.state.is_aligning or not standby.state.is_complete or standby.buffer.has_doubts:
-                self.unsubscribe()
+    # -- changes of a follower's log ---------------------------------------------------------------------
 
     def appended(self, received: ReceivedBatches, count: int) -> None:
         standby = self.standby
@@ -435,7 +378,7 @@ class NatsIntake:
         """Refuse the queued messages and all later ones. This has no effect on a follower."""
         if self.director.sink is not None and self.state is not IntakeState.LISTENING:
             self.director.refuse_all(reason, cause)
-            self._transition(IntakeEvent.REFUSE)
+            self.transition(IntakeEvent.REFUSE)
             self.director.committer = None
             if self.standby is not None:
                 self.standby.reset()
@@ -446,7 +389,7 @@ class NatsIntake:
         Subscription errors are ignored, because the unusable log is the more severe problem.
         """
         self.unsubscribe()
-        subscriptions = self._subscribe(self.replica.make_sink(self))
+        subscriptions = self.subscribe(self.replica.make_sink(self))
         self.refuse_messages(Reason.UNKNOWN, cause)
         await subscriptions.begin(lambda: None)
 
@@ -454,158 +397,5 @@ class NatsIntake:
         """Open a gap, because this replica should lead and its log is unusable."""
         replica = self.replica
         self.begin_gap(
-            replica.log.last_timestamp if replica.is_open else replica.services.clock(), _CANNOT_WRITE
+            replica.log.last_timestamp if replica.is_open else replica.services.clock(), CANNOT_WRITE
         )
-
-    # -- leading -----------------------------------------------------------------------------------------
-
-    def lead_without_nats(self, committer: BatchCommitter) -> None:
-        """Begin to lead a mirror, or a paused partition."""
-        self.unsubscribe()
-        self.director.committer = committer
-        self.director.set_sink(committer.sink)
-        self._transition(IntakeEvent.START, IntakeEvent.STARTED)
-
-    async def start(self, committer: BatchCommitter, event: IntakeEvent, group: str) -> None:
-        """Subscribe as the leader, and hold back messages until `started`. The role may end meanwhile."""
-        if event is IntakeEvent.START_MERGE:
-            self.ensure_standby()
-        if self.state is IntakeState.LISTENING and event is not IntakeEvent.START_MERGE:
-            self.unsubscribe()
-        subscriptions = self._subscribe(committer.sink, group)
-        self.director.committer = committer
-        self.is_first = False
-        self._last_no_ack = self.replica.log.next_offset, trio.current_time()
-        self._transition(event)
-        self.coverage.show_recorded()
-        if self.gets_no_ack:
-            self.activate()
-        await subscriptions.begin(self._report_subscription_errors)
-        self._report_subscription_errors()
-        if self.state in LEADING and not self.replica.services.ingest.connection.is_intact:
-            self.begin_gap(self._stored_until(), _LOST_NATS)
-
-    def started(self, inherited: bytes, *, is_whole: bool) -> None:
-        """Store the old leader's held messages, and then our own. `is_whole` means that it missed none."""
-        if self.state is IntakeState.MERGING and self.standby is not None:
-            self._transition(IntakeEvent.STARTED)
-            if inherited:
-                self.standby.prepare_replay()
-                self.director.cancel_held(inherited)
-                self.director.store_recovered(self.standby.take_older(is_whole=is_whole) + inherited)
-        elif self.has_listeners:  # only a listener knows the order across the two leaders
-            self._transition(IntakeEvent.STARTED, IntakeEvent.FALL_BEHIND, before_queued=inherited)
-        else:
-            self._transition(IntakeEvent.STARTED, before_queued=inherited)
-
-    async def wait_subscribed(self) -> None:
-        """Wait until NATS has processed a leader's subscriptions to the partition's current subjects."""
-        if self.state in LEADING and self.subscriptions is not None:
-            await self.subscriptions.wait_changed()
-
-    def fall_behind(self) -> None:
-        """Hold new messages until those of a listener are stored, if this replica leads and has listeners."""
-        if self.director.committer is not None:
-            self.director.committer.complete_batch()
-        self._begin_recovery(IntakeEvent.FALL_BEHIND)
-
-    def on_write_failed(self) -> None:
-        """Recover the no-ack messages of a batch that was not appended, or else report them as lost."""
-        self.begin_gap(self._stored_until(), _CANNOT_WRITE)
-        self._begin_recovery(IntakeEvent.WRITE_FAILED)
-
-    def _begin_recovery(self, event: IntakeEvent) -> None:
-        if (
-            self.state in LEADING
-            and self.standby is not None
-            and (self.has_listeners or self.state in HOLDING)
-        ):
-            self.recovery_generation += 1
-            self.standby.mark_incomplete()
-            self._transition(event)
-
-    def set_write_problem(self, problem: str) -> None:
-        """While a recovering leader cannot write, refuse the messages whose publishers will retry."""
-        if self.state in HOLDING and self.director.sink is not None:
-            if problem:
-                self.director.explain_write_problem(problem)
-            self._transition(IntakeEvent.WRITE_FAILED if problem else IntakeEvent.WRITABLE)
-
-    def recovered(self) -> None:
-        self._transition(IntakeEvent.RECOVERED)
-        self._report_subscription_errors()
-
-    def store_held_now(self) -> None:
-        """Store the held messages without asking a listener, because this leader is about to stop storing."""
-        standby = self.standby
-        if standby is None or self.state not in HOLDING:
-            return
-        if self.state is not IntakeState.RECOVERING or standby.has_overflowed:
-            self.coverage.begin(standby.held_since, "its leader could not store what it held")
-        elif standby.state.is_complete:
-            self.coverage.discard()
-        if self.state is IntakeState.RECOVERING:
-            standby.prepare_replay()
-            self.director.store_recovered(
-                standby.buffer.take(standby.buffer.position, standby.buffer.size + 1)
-            )
-            self.recovered()
-
-    # -- the end of a leadership -------------------------------------------------------------------------
-
-    def begin_transfer(self) -> bool:
-        """Queue new messages for the next leader. Returns False if this one is not storing them."""
-        if self.director.committer is not None and self.is_subscribed:
-            self.director.committer.append()
-            if self.state is IntakeState.STORING:
-                self._transition(IntakeEvent.TRANSFER)
-                return True
-        return False
-
-    def resume(self) -> None:
-        """Undo `begin_transfer`, and store the queued messages, unless another server leads by now."""
-        self._transition(IntakeEvent.RESUME)
-
-    @property
-    def can_detach(self) -> bool:
-        return self.state in (IntakeState.STORING, IntakeState.TRANSFERRING) and self.is_subscribed
-
-    def detach(self) -> EndedLeadership:
-        """Detach and return the subscriptions. Their sink keeps queueing messages for the next leader."""
-        subscriptions = self.subscriptions
-        replica = self.replica
-        assert subscriptions is not None, f"{self} receives no messages"
-        self.end_gap()
-        self._transition(IntakeEvent.TRANSFER)
-        self.subscriptions = None
-        leadership = EndedLeadership(
-            name=str(self),
-            sink=subscriptions.sink,
-            group=subscriptions.group if subscriptions.can_join else SHARED_GROUP,
-            sids=subscriptions.detach(),
-            release=subscriptions.release,
-            epoch=replica.log.last_epoch,
-            next_offset=replica.log.next_offset,
-            refused=self.director.refused_before_queueing,
-            unreported=self.coverage.unreported,
-        )
-        self.unsubscribe()
-        return leadership
-
-    async def finish(self) -> None:
-        """Unsubscribe, and wait until the messages in flight have arrived."""
-        if self.subscriptions is not None:
-            await self.subscriptions.finish()
-
-    def close(self) -> None:
-        """Store what has arrived and unsubscribe, before the log is closed."""
-        if self.subscriptions is not None:
-            self.subscriptions.end()
-        if self.state is IntakeState.STARTING:
-            self._transition(IntakeEvent.STARTED)
-        self.resume()
-        if self.coverage.open is None or not self.has_listeners:  # otherwise a listener has more messages
-            self.store_held_now()
-        self._leave_gap()
-        self.unsubscribe()
-        self.deactivate()

@@ -44,8 +44,9 @@ from liftbridge.broker.partition_health import (
 from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
+from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
-from liftbridge.broker.partitions.replica.nats_intake import IntakeRegistry, NatsIntake
+from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.offline_role import OfflineRole
 from liftbridge.broker.partitions.replica.problems import PartitionProblems
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies, ReplicaLog
@@ -526,7 +527,7 @@ class PartitionReplica:
         self.replica_log.metadata = metadata
         self.is_final = self._has_final_log()
         if (metadata.erasures, metadata.purged) != (before.erasures, before.purged):
-            self.intake.prepare_removal()
+            self.intake.listener.prepare_removal()
             self.replica_log.hide_removed()
         if metadata is not before:
             self._services.repairer.retry(self)
@@ -605,9 +606,9 @@ class PartitionReplica:
         own = self._broker
         metadata = self.metadata
         has_successor = self._state is not ReplicaState.PAUSED and metadata.leader not in ("", own)
-        if self.intake.can_detach and has_successor and self._passes_on_messages(own, metadata):
+        if self.intake.leader.can_detach and has_successor and self._passes_on_messages(own, metadata):
             leader_role.stop_for_successor(NOT_LEADER)
-            self._services.held_messages.hold(key_of(self), self.intake.detach())
+            self._services.held_messages.hold(key_of(self), self.intake.leader.detach())
         else:
             leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
 
