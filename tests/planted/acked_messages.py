@@ -27,7 +27,13 @@ ACKED_MESSAGES = (
     ),
     Bug(
         "failed-log-keeps-its-tail",
-        [Edit("broker/partitions/replica/partition.py", "self.leader_role.hand_over_followers()", "None")],
+        [
+            Edit(
+                "broker/partitions/replica/role_switcher.py",
+                "partition.leader_role.hand_over_followers()",
+                "None",
+            )
+        ],
         [_TEST],
     ),
 )

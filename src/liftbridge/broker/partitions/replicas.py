@@ -289,7 +289,7 @@ class ReplicaManager:
         self._intakes.update_soon(neighbours)
         self._intakes.forget_stream(stream_id, local.name.decode())
         for partition in local.partitions.values():
-            partition.mark_deleted()
+            partition.roles.mark_deleted()
             self._jobs.cleaner.discard(partition)
         self._tasks.spawn(partial(self.remover.remove_stream, stream_id, known))
 
@@ -373,13 +373,13 @@ class ReplicaManager:
                 leads_alone = partition.is_named_leader and candidacy.may_keep_leading(
                     partition.replica_log, metadata
                 )
-                partition.apply_metadata(stream, metadata, self._leads(metadata) or leads_alone)
+                partition.roles.apply_metadata(stream, metadata, self._leads(metadata) or leads_alone)
                 if (
                     stream.settings != before.settings
                     or stream.key_fence != before.key_fence
                     or stream.partition_subjects(0) != before.partition_subjects(0)
                 ):
-                    partition.apply_settings(settings)
+                    partition.roles.apply_settings(settings)
                     self._jobs.cleaner.clean_soon(partition)
                 if metadata.purged != purged:
                     self._jobs.cleaner.clean_soon(partition)
@@ -395,7 +395,7 @@ class ReplicaManager:
                 and not local.has(running)
                 and not self._leads(metadata)
             ):
-                running.step_down()  # the replica object from before a pause is still draining messages
+                running.roles.step_down()  # the replica object from before a pause is still draining messages
             self.routes.mark(stream, metadata)
         if pausing:
             self._tasks.spawn(partial(self._pause, pausing))
@@ -412,7 +412,7 @@ class ReplicaManager:
     ) -> None:
         """Stop a replica that was moved to another broker, and remove its files in the background."""
         del local.partitions[metadata.id]
-        partition.mark_moved(stream, metadata)
+        partition.roles.mark_moved(stream, metadata)
         self._jobs.cleaner.discard(partition)
         self.remover.remove_replica(local, stream, metadata)
 

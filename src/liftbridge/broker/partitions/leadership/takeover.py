@@ -46,8 +46,8 @@ class Takeover:
         self._connection = self._replica.services.ingest.connection
         self._key = key_of(partition)
         self._was_readonly = partition.metadata.readonly
-        self._previous = partition.predecessor
-        partition.predecessor = ""
+        self._previous = partition.roles.predecessor
+        partition.roles.predecessor = ""
 
     async def run(self) -> None:
         """Take over. If the role ends meanwhile, the predecessor's messages go to the next leader."""

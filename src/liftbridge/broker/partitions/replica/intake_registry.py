@@ -6,9 +6,7 @@ from typing import TYPE_CHECKING
 
 from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
 from liftbridge.broker.partitions.nats.shared_subscriptions import SharedSubscriptions
-from liftbridge.native._wire import (
-    StandbyMemory,
-)
+from liftbridge.native._wire import StandbyMemory
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.util.wakeup import Wakeup
 

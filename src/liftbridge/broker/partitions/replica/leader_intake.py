@@ -10,20 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP
-from liftbridge.broker.partitions.replica.coverage import (
-    CANNOT_WRITE,
-    LOST_NATS,
-)
+from liftbridge.broker.partitions.replica.coverage import CANNOT_WRITE, LOST_NATS
 from liftbridge.broker.replication.held_messages import EndedLeadership
-from liftbridge.core.replication.nats_intake import (
-    HOLDING,
-    LEADING,
-    IntakeEvent,
-    IntakeState,
-)
-from liftbridge.native._wire import (
-    BatchCommitter,
-)
+from liftbridge.core.replication.nats_intake import HOLDING, LEADING, IntakeEvent, IntakeState
+from liftbridge.native._wire import BatchCommitter
 
 if TYPE_CHECKING:
     from liftbridge.broker.partitions.replica.nats_intake import NatsIntake

@@ -11,20 +11,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from liftbridge.broker.partitions.replica.coverage import GAP_MARGIN
-from liftbridge.broker.partitions.replica.subscribing import (
-    listening_rules,
-)
-from liftbridge.core.replication.nats_intake import (
-    IntakeEvent,
-    IntakeState,
-)
+from liftbridge.broker.partitions.replica.subscribing import listening_rules
+from liftbridge.core.replication.nats_intake import IntakeEvent, IntakeState
 
 if TYPE_CHECKING:
     from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 
 
 class Listener:
-    """Decides when a follower begins and stops to fill its standby."""
+    """Decides when a follower starts and stops filling its standby."""
 
     __slots__ = ("_intake", "_rules")
 
@@ -65,7 +60,7 @@ class Listener:
             intake.standby.state.follow(replica.metadata.leader_epoch)
 
     def update(self, *, is_usable: bool) -> None:
-        """Stop listening if that is no longer possible, or if the rules for the held messages have changed."""
+        """Stop listening if that is no longer possible, or if its rules have changed."""
         intake = self._intake
         if intake.state is IntakeState.LISTENING:
             if not intake.has_listeners:

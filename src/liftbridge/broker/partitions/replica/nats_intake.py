@@ -17,12 +17,7 @@ from __future__ import annotations
 import trio
 
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
-from liftbridge.broker.partitions.replica.coverage import (
-    CANNOT_WRITE,
-    DEAD_MEMBER_NS,
-    LOST_NATS,
-    Coverage,
-)
+from liftbridge.broker.partitions.replica.coverage import CANNOT_WRITE, DEAD_MEMBER_NS, LOST_NATS, Coverage
 from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.leader_intake import LeaderIntake
 from liftbridge.broker.partitions.replica.listener import Listener
@@ -45,9 +40,7 @@ from liftbridge.core.replication.nats_intake import (
     after,
 )
 from liftbridge.log import ReceivedBatches
-from liftbridge.native._wire import (
-    PartitionSink,
-)
+from liftbridge.native._wire import PartitionSink
 from liftbridge.protocol.reasons import Reason
 
 # Followers stop listening once a stream has stored this many messages, divided among its partitions, since
