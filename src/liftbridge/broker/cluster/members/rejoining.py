@@ -9,7 +9,7 @@ The file `rejoin` stores the token with which the server was last a member, and 
 since. To rejoin, the server becomes a new Raft node (`initial_journal.replace_journal`).
 
 Invariant: old replicas never count as in sync. The metadata assigns no replicas to a removed server, and its
-logs count as incomplete. `ReplicaManager.clean_up` deletes those that moved to other servers. If a partition
+logs count as incomplete. `ReplicaRemover.clean_up` deletes those that moved to other servers. If a partition
 is assigned back before that, its log is compared with the leader's.
 
 All calls block. Use them in worker threads.
