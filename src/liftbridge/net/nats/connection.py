@@ -91,6 +91,9 @@ class NatsConnection:
         reconnects: the number of lost connections.
         interruptions: how often `on_interrupted` was due.
         refused_sends: the number of writes that `enqueue` has dropped.
+
+    In a server, `IngestConnection` sets `pace`, `NatsPublisher` sets `on_lost`, and `IntakeUpdater` sets
+    `on_interrupted`. They are in `broker/partitions`.
     """
 
     def __init__(

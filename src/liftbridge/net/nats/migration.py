@@ -55,6 +55,8 @@ class LinkMigrator:
         may_move: returns whether a migration that is not necessary may begin now.
         on_migrating: called before messages begin to arrive on two links.
         moves: the number of moves to another server.
+
+    In a server, `StandbyCoordinator` in `broker/partitions/leadership` sets both callbacks.
     """
 
     def __init__(self, connection: NatsConnection, log: logging.Logger) -> None:

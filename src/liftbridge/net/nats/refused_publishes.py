@@ -22,7 +22,8 @@ class RefusedPublishes:
     """The publishes of one connection that NATS has refused.
 
     Attributes:
-        on_refused: called with the subject of each. If it returns True, the refusal is ignored.
+        on_refused: called with the subject of each. If it returns True, the refusal is ignored. In a server,
+            `NatsPublisher` in `broker/partitions/nats` sets it.
     """
 
     def __init__(self, log: logging.Logger) -> None:
