@@ -3,8 +3,7 @@
 import pytest
 
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.group_assignments import decode_assignments, encode_assignments
-from liftbridge.protocol.group_member import Member, Recovery
+from liftbridge.protocol.group_member import Member, Recovery, decode_assignments, encode_assignments
 from liftbridge.protocol.group_partitions import Tenure
 from liftbridge.protocol.names import FROM_OLDEST
 

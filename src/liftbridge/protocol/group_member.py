@@ -26,10 +26,10 @@ from __future__ import annotations
 
 import enum
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.group_assignments import decode_assignments, encode_assignments
 from liftbridge.protocol.group_partitions import OwnedPartition, Position, Tenure, cursor_before
 from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
 
@@ -289,3 +289,16 @@ class Member:
         assert owned.revoked, "a partition is revoked before it is released"
         del self.owned[owned.key]
         self.has_released = True
+
+
+def encode_assignments(partitions: Iterable[tuple[str, int]]) -> list[api_pb2.PartitionAssignment]:
+    by_stream: dict[str, list[int]] = {}
+    for stream, partition in partitions:
+        by_stream.setdefault(stream, []).append(partition)
+    return [
+        api_pb2.PartitionAssignment(stream=name, partitions=numbers) for name, numbers in by_stream.items()
+    ]
+
+
+def decode_assignments(entries: Iterable[api_pb2.PartitionAssignment]) -> frozenset[tuple[str, int]]:
+    return frozenset((entry.stream, number) for entry in entries for number in entry.partitions)

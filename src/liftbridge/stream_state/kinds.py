@@ -290,7 +290,7 @@ class ErasureHistoryHandler(StreamStateHandler):
     """The erased keys, and the offsets that `ErasureStateHandler` no longer lists.
 
     Only the keys are written. The offsets concern those who took messages before the erasure: a mirror
-    (`mirrors/missed_erasures.py`) and the older backups in a bucket (`backup/objects/erasures.py`).
+    (`mirrors/state_copier.py`) and the older backups in a bucket (`backup/objects/erasures.py`).
 
     `read` leaves out the pieces in `known`, which is a result of `known_pieces`.
     """

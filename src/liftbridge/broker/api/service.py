@@ -39,7 +39,7 @@ from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.groups.coordinators import REPORT
 from liftbridge.broker.groups.heartbeats import GroupHeartbeatHandler
 from liftbridge.broker.groups.lag import GroupLagMonitor
-from liftbridge.broker.groups.start_writer import GroupStartPositionWriter
+from liftbridge.broker.groups.starts import GroupStartPositionWriter
 from liftbridge.broker.internal_streams.activity import ActivityPublisher
 from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, create_internal_streams
 from liftbridge.broker.keys.fetching import KeyFetcher

@@ -23,17 +23,16 @@ from __future__ import annotations
 import logging
 import time
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
 from pathlib import Path
 from typing import TypeVar
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
 import trio
 
-from liftbridge.broker.cursors.group_instances import GroupInstanceIndex
 from liftbridge.broker.cursors.index import CursorIndex, CursorsDamagedError
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, NotPartitionLeaderError
@@ -89,6 +88,26 @@ _Record = tuple[bytes, CursorPosition, bytes]  # the key, the position and its e
 _logger = logging.getLogger("liftbridge.cursors")
 
 
+class _GroupInstanceIndex:
+    """Finds the members of a group by their instance id, so that a commit need not search all of them.
+
+    The record of a group is immutable, and its index lives exactly as long as the record.
+    """
+
+    def __init__(self) -> None:
+        self._by_record: dict[int, dict[str, list[str]]] = {}
+
+    def members(self, group: ConsumerGroupRecord, instance: str) -> Sequence[str]:
+        """Return the consumer ids of the members that have joined with an instance id."""
+        index = self._by_record.get(id(group))
+        if index is None:
+            index = self._by_record[id(group)] = {}
+            finalize(group, self._by_record.pop, id(group))
+            for name, member in group.members.items():
+                index.setdefault(member.instance, []).append(name)
+        return index.get(instance, ())
+
+
 class CursorStore:
     """The store of named cursors, which serves the partitions of `__cursors` that this server leads.
 
@@ -113,7 +132,7 @@ class CursorStore:
         self._directory = directory
         self._indexes: dict[int, CursorIndex] = {}
         self._locks = WeakValueDictionary[tuple[int, str], trio.Lock]()
-        self._instances = GroupInstanceIndex()
+        self._instances = _GroupInstanceIndex()
 
     async def set(self, request: api_pb2.SetCursorRequest, metadata: Metadata, *, deadline: bool) -> None:
         """Store a position and wait until it is committed. Raises RpcFailedError.

@@ -6,18 +6,21 @@ which are cursors (`cursors/listing.py`). The end offsets come from the partitio
 A reset or deletion is refused while the group has members, because they would overwrite the change with
 their own positions. The positions in a stream to which no member subscribes can be deleted at any time.
 
-Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py.
+A skip (`core/metadata/skips.py`) that the group has passed has no effect. The group's next skip removes it.
+
+Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py,
+tests/virtual/test_virtual_group_operations.py.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 
 from liftbridge.broker.cursors.listing import ClusterCursorLister
 from liftbridge.broker.cursors.store import NO_POSITION, CursorStore
 from liftbridge.broker.groups.backlogs import Backlog, BacklogLookup, ReaderPosition
-from liftbridge.broker.groups.skips import check_skippable, clear_skips
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
@@ -26,7 +29,7 @@ from liftbridge.core.metadata.groups import ConsumerGroupRecord, check_ids
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.metadata.stream_operations import SkipMessageOperation
+from liftbridge.core.metadata.stream_operations import ClearSkipsOperation, SkipMessageOperation
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.feature_levels import FeatureLevel
@@ -123,8 +126,12 @@ class GroupAdmin:
         (number,) = chosen_partitions(stream, [request.partition])
         where = stream.name, number
         bounds = await self._offsets.bounds_of([where])
-        check_skippable(reader_position(where, positions.get(where), name), request.offset, bounds.get(where))
-        await clear_skips(self._controller, name, lambda at, offset: offset <= positions.get(at, NO_POSITION))
+        _check_skippable(
+            reader_position(where, positions.get(where), name), request.offset, bounds.get(where)
+        )
+        await _clear_skips(
+            self._controller, name, lambda at, offset: offset <= positions.get(at, NO_POSITION)
+        )
         epoch = stream.partitions[number].leader_epoch
         await self._controller.propose(
             SkipMessageOperation(stream.name, stream.stream_id, name, number, request.offset, epoch)
@@ -165,7 +172,7 @@ class GroupAdmin:
                 (position.stream, position.partition): position.after if position.after >= 0 else FROM_OLDEST
                 for position in response.positions
             }
-            await clear_skips(self._controller, request.group, lambda where, _: where in positions)
+            await _clear_skips(self._controller, request.group, lambda where, _: where in positions)
             await self._replace_positions(request.group, positions)
             await self._controller.refresh()
             self._check_inactive(request.group, "its members may have replaced the new positions; try again")
@@ -198,9 +205,9 @@ class GroupAdmin:
         """Delete a group's state in some partitions, refresh the metadata, and count the positions."""
         stored = await self._stored(group) if CURSORS_STREAM in self._state.streams else {}
         positions = dict.fromkeys(filter(is_chosen, stored), NO_POSITION)
-        await clear_skips(self._controller, group, lambda where, _: is_chosen(where))
+        await _clear_skips(self._controller, group, lambda where, _: is_chosen(where))
         await self._replace_positions(group, positions)
-        # With the cursors of `start_writer.py`, a later start would continue this one.
+        # With the cursors of `starts.py`, a later start would continue this one.
         begun, _ = await self._listing.of_cursor(BEGUN_CURSORS + group)
         await self._cursors.put_all(
             BEGUN_CURSORS + group, dict.fromkeys(filter(is_chosen, begun), NO_POSITION)
@@ -282,6 +289,43 @@ class GroupAdmin:
             request.offset if kind == "offset" else await self._offsets.find_time(where, request.time)
         )
         return max(bounds.first, min(requested_offset, bounds.next))
+
+
+def _check_skippable(reader: ReaderPosition, offset: int, bounds: OffsetRange | None) -> None:
+    """Raise FAILED_PRECONDITION unless `offset` is among those that a group has yet to handle."""
+    place = f"partition {reader.where[1]} of stream {shown(reader.where[0])}"
+    if bounds is None:
+        text = f"the offsets of {place} are not known; see `liftbridge stream info`"
+    elif offset >= bounds.next:
+        text = f"{place} has no offset {offset} yet; `liftbridge group describe` shows where it ends"
+    elif offset <= reader.offset:
+        text = (
+            f"group {shown(reader.group)} has already passed offset {offset} of {place}, and continues at "
+            f"offset {reader.offset + 1}"
+        )
+    elif offset < bounds.first:
+        text = f"offset {offset} needs no skip, because {place} begins at offset {bounds.first}"
+    else:
+        return
+    raise MetadataError(Reason.FAILED_PRECONDITION, text)
+
+
+async def _clear_skips(
+    controller: MetadataController, group: str, is_obsolete: Callable[[StreamPartition, int], bool]
+) -> None:
+    """Remove a group's skips from each partition in which `is_obsolete` holds for all their offsets."""
+
+    def decide(name: str, state: ClusterState) -> ClearSkipsOperation | None:
+        if (stream := state.streams.get(name)) is None:
+            return None
+        skips = [skip for skip in stream.skips if skip.group_id == group]
+        kept = {skip.partition for skip in skips if not is_obsolete((name, skip.partition), skip.offset)}
+        cleared = tuple(sorted({skip.partition for skip in skips} - kept))
+        return ClearSkipsOperation(name, stream.stream_id, group, cleared) if cleared else None
+
+    for name in [name for name, stream in controller.state.streams.items() if stream.skips]:
+        if decide(name, controller.state) is not None:
+            await controller.change(partial(decide, name))
 
 
 def _only_stream(group: str, partitions: Iterable[StreamPartition]) -> str:

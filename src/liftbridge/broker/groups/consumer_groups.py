@@ -23,7 +23,7 @@ from liftbridge.broker.groups.coordinators import CoordinatorElection
 from liftbridge.broker.groups.expiry import MemberExpiry
 from liftbridge.broker.groups.handovers import HandoverSupervisor
 from liftbridge.broker.groups.member_changes import MemberChangeQueue
-from liftbridge.broker.groups.member_checks import (
+from liftbridge.broker.groups.records import (
     check_epoch,
     check_member,
     find_member,

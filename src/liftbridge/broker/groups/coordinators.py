@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import trio
 
-from liftbridge.broker.groups.member_checks import (
+from liftbridge.broker.groups.records import (
     check_epoch,
     check_member,
 )

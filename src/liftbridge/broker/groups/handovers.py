@@ -14,8 +14,8 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.groups.changed_groups import changed_groups
 from liftbridge.broker.groups.member_changes import MemberChangeQueue
+from liftbridge.broker.groups.records import changed_groups
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.core.metadata.groups import GroupMemberRecord
 from liftbridge.core.metadata.operations import (

@@ -20,10 +20,9 @@ from typing import NamedTuple
 import trio
 
 from liftbridge.broker.forwarding.errors import WrongServerError
-from liftbridge.broker.groups.changed_groups import changed_groups
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
-from liftbridge.broker.groups.start_writer import GroupStartPositionWriter
-from liftbridge.broker.groups.starts import StreamStart, updated_starts
+from liftbridge.broker.groups.records import changed_groups
+from liftbridge.broker.groups.starts import GroupStartPositionWriter, StreamStart, updated_starts
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.requests import PeerRequest, RequestRouter
 from liftbridge.broker.stream_info.lookup import PartitionLookup
@@ -35,7 +34,7 @@ from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
 from liftbridge.proto.positions_pb2 import LeaseRequest, LeaseResponse
-from liftbridge.protocol.group_assignments import decode_assignments, encode_assignments
+from liftbridge.protocol.group_member import decode_assignments, encode_assignments
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.containment import retrying

@@ -1,16 +1,25 @@
-"""What a server knows about where each consumer group starts in its streams, and the rules for a start.
+"""Decides where each consumer group starts in its streams, and stores those positions.
 
 A group's `start` applies to the partitions that a stream had when the group subscribed. Partitions that are
 added later, and a stream that is recreated while the group subscribes to it, start at their oldest message.
 Every server follows the subscriptions, so that a new coordinator decides as the old one would have.
-`start_writer.py` stores the positions.
+
+A group that starts at new messages needs a fixed starting point even if no member has handled a message yet:
+its first member may stop at once, or never reach some of its partitions. The coordinator therefore stores a
+position for each partition of a stream when the first member fetches its assignment with a `start`.
+
+Two cursors named `__group-begun:<group>` let a restarted server continue. That of partition 0 holds the
+number from which partitions count as added. That of partition 1 exists only while a start is unfinished, and
+holds the time at which the group subscribed.
 
 Invariants:
 - A member is granted a partition only once its start is stored. The exception is what it may have from an
   earlier coordinator, as long as the positions cannot be read: it would take that partition as lost.
 - Nothing is remembered about a stream without subscribers, because its positions can be deleted.
+- This module never replaces a stored position, not even one that a member stores concurrently.
+- Once a member has had an answer, a start at new messages is found by time, and not at the end of the log.
 
-Tests: tests/virtual/test_virtual_coordinator.py.
+Tests: tests/system/server/test_server_group_starts.py, tests/virtual/test_virtual_coordinator.py.
 """
 
 from __future__ import annotations
@@ -18,12 +27,32 @@ from __future__ import annotations
 import math
 import time
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from liftbridge.broker.cursors.initializer import CursorInitializer
+from liftbridge.broker.cursors.listing import ClusterCursorLister
+from liftbridge.broker.cursors.store import NO_POSITION, CursorStore
+from liftbridge.broker.stream_info.lookup import StreamPartition
+from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
+from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, GroupMemberRecord
 from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
+from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.group_partitions import cursor_before
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
+
+# A delayed start lies this long before the subscription, because clocks differ, and because a message gets
+# its timestamp before its ack, with a failover between them at worst.
+DELAYED_START_MARGIN_NS = 10 * 10**9
+_COUNT_CURSOR = 0
+_TIME_CURSOR = 1
+_AT_THE_END = (api_pb2.NEW_ONLY, api_pb2.LATEST)
 
 
 @dataclass(eq=False)
@@ -104,3 +133,140 @@ def updated_starts(
         start.count = count
         starts[name] = start
     return starts
+
+
+class GroupStartPositionWriter:
+    """The writer of start positions for the consumer groups that this server coordinates."""
+
+    def __init__(
+        self,
+        state: ClusterState,
+        cursors: CursorStore,
+        missing_cursors: CursorInitializer,
+        listing: ClusterCursorLister,
+        offsets: PartitionOffsetLookup,
+    ) -> None:
+        self._state = state
+        self._cursors = cursors
+        self._missing_cursors = missing_cursors
+        self._listing = listing
+        self._offsets = offsets
+
+    @property
+    def is_supported(self) -> bool:
+        """Whether this cluster can store starts at all."""
+        return CURSORS_STREAM in self._state.streams
+
+    async def store(self, group: str, starts: Mapping[str, StreamStart]) -> list[str]:
+        """Try once to store what is missing, and update `starts`. Returns why some are still missing."""
+        positions = await self._listing.of_groups([group])
+        begun, problems = await self._listing.of_cursor(BEGUN_CURSORS + group)
+        problems += positions.problems
+        is_listed = not problems
+        for name, partition in positions.by_group[group]:
+            if name in starts:
+                starts[name].stored.add(partition)
+        for name, start in starts.items():
+            if is_listed:
+                start.inherited = None
+            # Otherwise the group's positions have been deleted, and it starts afresh.
+            if start.stored or (name, _TIME_CURSOR) in begun:
+                start.initial_count = min(start.initial_count, begun.get((name, _COUNT_CURSOR), start.count))
+            if (subscribed_ns := begun.get((name, _TIME_CURSOR))) is not None:
+                start.subscribed_ns = max(0, min(start.subscribed_ns, subscribed_ns))
+                start.is_delayed = True
+        missing = [(name, partition) for name, start in starts.items() for partition in start.missing]
+        at_oldest = [where for where in missing if starts[where[0]].starts_at_oldest(where[1])]
+        first_offsets = dict.fromkeys(at_oldest, 0)
+        if is_listed:  # or else they may be added partitions
+            others = [where for where in missing if where not in first_offsets]
+            with _collecting(problems):
+                first_offsets |= await self._first_offsets(others, starts, problems)
+            # What was removed before the group began must not count as its loss.
+            earliest = [where for where in at_oldest if where[1] < starts[where[0]].initial_count]
+            with _collecting(problems):
+                bounds = await self._offsets.bounds_of(earliest)
+                first_offsets |= {where: bounds[where].first for where in earliest if where in bounds}
+        with _collecting(problems):
+            await self._store_positions(group, starts, first_offsets)
+        for name, start in starts.items():
+            if is_listed and self._exists(name, start):
+                with _collecting(problems):
+                    await self._record_progress(group, name, start, begun)
+        return problems
+
+    def _exists(self, name: str, start: StreamStart) -> bool:
+        stream = self._state.streams.get(name)
+        return stream is not None and stream.stream_id == start.stream_id
+
+    async def _store_positions(
+        self, group: str, starts: Mapping[str, StreamStart], first_offsets: Mapping[StreamPartition, int]
+    ) -> None:
+        positions = {
+            (name, partition): cursor_before(offset)
+            for (name, partition), offset in first_offsets.items()
+            if self._exists(name, starts[name])
+        }
+        await self._missing_cursors.store(GROUP_CURSORS + group, positions)
+        for name, partition in positions:
+            starts[name].stored.add(partition)
+
+    async def _record_progress(
+        self, group: str, name: str, start: StreamStart, begun: Mapping[StreamPartition, int]
+    ) -> None:
+        is_finished = not start.missing
+        count = start.count if is_finished else start.initial_count
+        subscribed_ns = NO_POSITION if is_finished else start.subscribed_ns
+        for cursor, value in (_COUNT_CURSOR, count), (_TIME_CURSOR, subscribed_ns):
+            if begun.get((name, cursor), NO_POSITION) != value:
+                await self._cursors.put(name, cursor, BEGUN_CURSORS + group, value)
+        start.is_durable = True
+        if is_finished and start.inherited is None:
+            start.finished_count = count
+            start.first_attempt_at = math.inf
+
+    async def _first_offsets(
+        self, partitions: list[StreamPartition], starts: Mapping[str, StreamStart], problems: list[str]
+    ) -> dict[StreamPartition, int]:
+        """Return the offset of the first message that the group gets, where the leader responds."""
+        bounds = await self._offsets.bounds_of(partitions)
+        resolved = {name: _fixed_in_time(start) for name, start in starts.items()}
+        first_offsets = {}
+        async for where in in_slices(partitions):
+            name, partition = where
+            if where not in bounds:
+                problems.append(f"the leader of partition {partition} of stream {shown(name)} is unavailable")
+            elif self._exists(name, starts[name]):
+                with _collecting(problems):
+                    first_offsets[where] = await self._first_offset(where, *resolved[name], bounds[where])
+        return first_offsets
+
+    async def _first_offset(
+        self, where: StreamPartition, start: api_pb2.GroupStart, time_ns: int | None, bounds: OffsetRange
+    ) -> int:
+        offset = bounds.next if start.position in _AT_THE_END else start.offset
+        if time_ns is not None:
+            offset = await self._offsets.find_time(where, time_ns)
+        offset = min(offset, bounds.next)
+        return max(bounds.first, offset - 1 if start.position == api_pb2.LATEST else offset)
+
+
+def _fixed_in_time(start: StreamStart) -> tuple[api_pb2.GroupStart, int | None]:
+    """Return the requested start, and the time by which it is found, if any."""
+    requested = start.requested
+    assert requested is not None, "only requested starts are stored"
+    if requested.position == api_pb2.TIMESTAMP:
+        return requested, requested.timestamp
+    if start.is_delayed and requested.position in _AT_THE_END:
+        return requested, start.subscribed_ns - DELAYED_START_MARGIN_NS
+    return requested, None
+
+
+@contextmanager
+def _collecting(problems: list[str]) -> Iterator[None]:
+    try:
+        yield
+    except MetadataError as error:
+        problems.append(error.text)
+    except RpcFailedError as error:
+        problems.append(error.status.status_message)

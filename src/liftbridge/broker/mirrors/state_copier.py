@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 
@@ -33,7 +33,6 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.mirrors.creation import MirrorCreator
 from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher, PartitionEnd
 from liftbridge.broker.mirrors.errors import MirrorError
-from liftbridge.broker.mirrors.missed_erasures import absent_ranges
 from liftbridge.broker.mirrors.sources import MirrorSourceRegistry, MirrorSourceStreamClient
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter
 from liftbridge.broker.partition_health import (
@@ -53,6 +52,7 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.stream_state import state
 from liftbridge.stream_state.description import definition_of, settings_in_effect, subjects_of
 from liftbridge.stream_state.kinds import ConsumerStateStoreSet, erased_since, kind_of
+from liftbridge.stream_state.messages import offset_of
 from liftbridge.stream_state.state import ExportedStream, ItemKey
 
 POLL_INTERVAL = 2.0
@@ -329,7 +329,7 @@ class MirrorStateCopier:
         text = "mirror %s/%d has missed erasures of its source, and compares all messages"
         _logger.info(text, self._stream().name, number)
         offsets: list[int] = []
-        async with aclosing(absent_ranges(client, name, number, end)) as ranges:
+        async with aclosing(_absent_ranges(client, name, number, end)) as ranges:
             async for absent in ranges:
                 for offset in absent:
                     offsets.append(offset)
@@ -394,3 +394,40 @@ def _permanent(reason: str, advice: str) -> PermanentMirrorError:
     return PermanentMirrorError(
         PartitionProblemCause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice
     )
+
+
+async def _absent_ranges(
+    client: lc.Client, stream: str, partition: int, end: int
+) -> AsyncGenerator[range, None]:
+    """Yield the ranges below `end` that have no messages in the source. Raises LiftbridgeError.
+
+    A source before version 0.9 remembers only its latest erasures. If it has forgotten some that the mirror
+    never saw, the mirror erases every message that the source no longer has. It cannot distinguish erased
+    messages from compacted ones, and errs on the side of erasing. Ranges that retention or a purge has
+    removed are not included.
+    """
+    expected = 0
+    removed: list[lc.Gap] = []
+
+    def absent_before(offset: int) -> range:
+        return range(max([expected, *(gap.next for gap in removed if gap.next <= offset)]), min(offset, end))
+
+    subscription = client.subscribe(
+        stream,
+        partition,
+        start=0,
+        stop=end - 1,
+        resume=True,
+        keep_paused=True,
+        for_copy=True,
+        on_gap=removed.append,
+    )
+    async with subscription as messages:
+        while batch := await messages.encoded_batch():
+            is_dense = offset_of(batch[-1]) - expected == len(batch) - 1
+            for offset in map(offset_of, batch[-1:] if is_dense else batch):
+                if not is_dense and (absent := absent_before(offset)):
+                    yield absent
+                expected = offset + 1
+    if absent := absent_before(end):
+        yield absent

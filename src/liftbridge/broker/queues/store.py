@@ -13,6 +13,7 @@ import logging
 import time
 import uuid
 import zlib
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
@@ -31,13 +32,15 @@ from liftbridge.broker.queues.leaders import (
     scan,
 )
 from liftbridge.broker.queues.loading import BackgroundLoader
-from liftbridge.broker.queues.old_reasons import LegacyFailureReasonIndex
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
-from liftbridge.core.queues.table import Answer, QueueStateTable, Record, Request
+from liftbridge.core.queues.stored import PAGE, UNKNOWN_REASON
+from liftbridge.core.queues.table import Answer, QueueStateTable, Record, Request, split_key
 from liftbridge.log import BatchBuilder
 from liftbridge.net.rpc import RpcFailedError, rpc_error
+from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
@@ -51,13 +54,50 @@ Erase = Callable[[StreamRecord, int, Sequence[int]], Awaitable[None]]
 logger = logging.getLogger("liftbridge.queues")
 
 
+class _OldReasonIndex:
+    """The records in one partition of `__cursors` in which version 0.3 stored failure reasons of jobs.
+
+    A reason often quotes the job's content, so it must be erased with the job, and compaction may not remove
+    the record for a long time. The leader of the partition therefore indexes these records when it loads the
+    state. It erases those of erased jobs right away, and again after each new erasure, but never a record
+    that is the current value of its key. tests/system/clustering/test_queue_cluster.py tests this.
+    """
+
+    def __init__(self) -> None:
+        # Keyed by stream and partition, then by job offset: the offset and key of each record.
+        self._records: defaultdict[tuple[str, int], dict[int, list[tuple[int, bytes]]]] = defaultdict(dict)
+
+    def add(self, record: api_pb2.Message) -> None:
+        """Remember a record if it contains failure reasons."""
+        stream, partition, _, part = split_key(record.key)
+        for dying in pb.Page.FromString(record.value).dying if part.startswith(PAGE) else ():
+            if dying.reason != UNKNOWN_REASON:
+                self._records[stream, partition].setdefault(dying.offset, []).append(
+                    (record.offset, record.key)
+                )
+
+    def of_erased_jobs(self, state: ClusterState, table: QueueStateTable) -> list[int]:
+        """Return the offsets of the superseded records that contain the failure reason of an erased job."""
+        erased_offsets = set()
+        for (name, number), jobs in self._records.items():
+            stream = state.streams.get(name)
+            if stream is None or number >= len(stream.partitions):
+                continue
+            for job in jobs.keys() & stream.partitions[number].erasures.offsets:
+                for offset, key in jobs[job]:
+                    current = pb.Page.FromString(table.value(key)).dying
+                    if not any(each.offset == job and each.reason != UNKNOWN_REASON for each in current):
+                        erased_offsets.add(offset)
+        return sorted(erased_offsets)
+
+
 class QueueStateStore:
     """The persistent state of all queues, in `__cursors`. Methods raise RpcFailedError and MetadataError."""
 
     def __init__(self, leaders: PartitionLeaderClient, tasks: trio.Nursery, erase: Erase) -> None:
         self._tasks = tasks
         self._erase = erase
-        self._old_reasons: dict[int, LegacyFailureReasonIndex] = {}
+        self._old_reasons: dict[int, _OldReasonIndex] = {}
         self._leaders = leaders
         self._subject = f"{leaders.controller.namespace}.queues".encode()
         self._tables: dict[int, tuple[LeaderRole, QueueStateTable]] = {}
@@ -139,7 +179,7 @@ class QueueStateStore:
 
     async def _load(self, partition: PartitionReplica, leader_role: LeaderRole) -> None:
         table = QueueStateTable()
-        reasons = LegacyFailureReasonIndex()
+        reasons = _OldReasonIndex()
         end = await committed(partition, leader_role)
         async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
             table.apply([(message.key, message.value)])

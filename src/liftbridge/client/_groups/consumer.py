@@ -31,7 +31,7 @@ from liftbridge.client.options import Options
 from liftbridge.client.values import Message, OnGap, StartPosition, names_of
 from liftbridge.protocol.coverage import UncoveredPeriod
 from liftbridge.protocol.filters import SubscriptionFilter
-from liftbridge.protocol.group_assignments import encode_assignments
+from liftbridge.protocol.group_member import encode_assignments
 from liftbridge.protocol.group_window import MAX_BATCH_RECORDS, WorkWindow
 
 logger = logging.getLogger("liftbridge.client")

@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.groups.changed_groups import changed_groups
 from liftbridge.broker.groups.heartbeats import RENEW
+from liftbridge.broker.groups.records import changed_groups
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import NoResponse, RequestRouter

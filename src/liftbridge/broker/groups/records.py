@@ -1,4 +1,7 @@
-"""Finds the group and the member that a request names, or raises the MetadataError for its client."""
+"""Finds groups in the metadata: those that an operation has changed, and the one that a request names.
+
+The checks of a request raise the MetadataError for its client.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,13 @@ from liftbridge.core.metadata.groups import (
     not_a_member,
     refused,
 )
-from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.operations import (
+    AddPartitionsOperation,
+    CreateStreamOperation,
+    DeleteStreamOperation,
+    Operation,
+)
+from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.metadata.validation import shown
 from liftbridge.protocol.reasons import Reason
 
@@ -48,3 +57,12 @@ def check_epoch(group: ConsumerGroupRecord, epoch: int) -> None:
             Reason.WRONG_GROUP_EPOCH,
             f"the epoch of group {shown(group.group_id)} is {group.epoch}, not {epoch}; use the current one",
         )
+
+
+def changed_groups(state: ClusterState, index: int, operation: Operation, outcome: Outcome) -> list[str]:
+    """Return the ids of the groups that have begun, ended or got a new epoch."""
+    if isinstance(outcome, ConsumerGroupRecord):
+        return [outcome.group_id]
+    if isinstance(operation, CreateStreamOperation | DeleteStreamOperation | AddPartitionsOperation):
+        return [group.group_id for group in state.groups.values() if group.epoch == index]
+    return []
