@@ -28,7 +28,11 @@ async def test_paused_partitions_are_resumed_together():
 
     state = SimpleNamespace(partition=lambda *_: SimpleNamespace(paused=True))
     offsets = PartitionOffsetLookup(
-        SimpleNamespace(state=state), None, SimpleNamespace(resumed=resumed), describe, Routers("s0")["s0"]
+        SimpleNamespace(state=state),
+        None,
+        SimpleNamespace(resumed=resumed),
+        SimpleNamespace(describe=describe),
+        Routers("s0")["s0"],
     )
     with trio.fail_after(30):
         assert await offsets.bounds_of([("s", number) for number in range(100)]) == {}

@@ -10,7 +10,6 @@ Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_ev
 from __future__ import annotations
 
 import ssl
-from functools import partial
 
 import trio
 
@@ -40,6 +39,7 @@ from liftbridge.broker.groups.coordinators import REPORT
 from liftbridge.broker.groups.heartbeats import GroupHeartbeatHandler
 from liftbridge.broker.groups.lag import GroupLagMonitor
 from liftbridge.broker.groups.starts import GroupStartPositionWriter
+from liftbridge.broker.groups.stuck import StuckGroupDetector
 from liftbridge.broker.internal_streams.activity import ActivityPublisher
 from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, create_internal_streams
 from liftbridge.broker.keys.fetching import KeyFetcher
@@ -104,9 +104,8 @@ class ApiService(BaseServerService):
         self._purger = StreamPurger(services)
         self._erasing = EraseHandler(services)
         self._describer = StreamDescriber(services)
-        self._reports = HealthReportCollector(
-            services, lambda: () if self._group_lags is None else self._group_lags.stuck_groups()
-        )
+        self._stuck_groups = StuckGroupDetector()
+        self._reports = HealthReportCollector(services, self._stuck_groups)
         self._losses = GroupLossCounter()
         self._explaining = ExplainHandler(services)
         authorizer = services[AccessControlService].authorizer
@@ -181,14 +180,14 @@ class ApiService(BaseServerService):
         cursors = CursorStore(controller, internal, publisher, config.cursors.index_max_bytes, data.path)
         self.tasks.start_soon(retrying, "cursors", cursors.warm)
         listing = ClusterCursorLister(state, cursors, requests)
-        offsets = PartitionOffsetLookup(
-            controller, replicas, partitions.pausing, self._describer.describe, requests
-        )
+        offsets = PartitionOffsetLookup(controller, replicas, partitions.pausing, self._describer, requests)
         missing_cursors = CursorInitializer(state, cursors, requests)
         group_starts = GroupStartPositionWriter(state, cursors, missing_cursors, listing, offsets)
         backlogs = BacklogLookup(state, replicas, self._losses, requests)
         has_metrics = config.http.listen is not None
-        self._group_lags = GroupLagMonitor(broker, state, listing, offsets, backlogs, all_groups=has_metrics)
+        self._group_lags = GroupLagMonitor(
+            broker, state, listing, offsets, backlogs, self._stuck_groups, all_groups=has_metrics
+        )
         self.tasks.start_soon(retrying, "group_lag", self._group_lags.run)
         if config.activity.stream_enabled:
             activity = ActivityPublisher(config.activity, data.path, controller, internal, publisher)
@@ -209,9 +208,7 @@ class ApiService(BaseServerService):
             forwarder,
         )
         self._consume = ConsumeHandler(services, self.tasks, self._groups, cursors, local)
-        self._queues = QueueManager(
-            services, self.tasks, partial(self._erasing.copy_erasures, only_stored=True)
-        )
+        self._queues = QueueManager(services, self.tasks, self._erasing)
         queue_admin = QueueAdmin(self._queues)
         workers = WorkerHandler(self._queues, authorizer, services[QuotaService], forwarder)
         creator = StreamCreator(services, queue_admin)
@@ -249,7 +246,7 @@ class ApiService(BaseServerService):
                 self._cluster_service.cluster,
                 queue_admin,
             ),
-            restoring=RestoreHandler(services, stores, self._describer.describe),
+            restoring=RestoreHandler(services, stores, self._describer),
             erasing=self._erasing,
             explaining=self._explaining,
             forwarder=forwarder,

@@ -36,14 +36,12 @@ from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
-from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.names import GROUP_CURSORS
 from liftbridge.util.prometheus import MetricFamilies
 
 REFRESH_INTERVAL = 10.0
 # How long a group is still observed after its last member has left, which may be about to restart.
 ABSENCE_SECONDS = 600.0
-MAX_STUCK_LISTED = 100
 
 logger = logging.getLogger("liftbridge.groups")
 
@@ -66,6 +64,7 @@ class GroupLagMonitor:
         listing: ClusterCursorLister,
         offsets: PartitionOffsetLookup,
         backlogs: BacklogLookup,
+        detector: StuckGroupDetector,
         *,
         all_groups: bool,
     ) -> None:
@@ -76,7 +75,7 @@ class GroupLagMonitor:
         self._offsets = offsets
         self._backlogs = backlogs
         self._all_groups = all_groups
-        self._detector = StuckGroupDetector()
+        self._detector = detector
         self._active_at: dict[str, float] = {}
         self._cached: dict[int, _CachedPositions] = {}
         self._problem = ""
@@ -105,19 +104,6 @@ class GroupLagMonitor:
             progress.append(GroupProgress(reader, backlog, owner, commit_ns))
         self.current = progress
         self._detector.observe(progress, REFRESH_INTERVAL)
-
-    def stuck_groups(self) -> list[cluster_pb2.StuckGroup]:
-        return [
-            cluster_pb2.StuckGroup(
-                group=progress.position.group,
-                stream=progress.position.where[0],
-                partition=progress.position.where[1],
-                consumer=progress.owner,
-                offset=progress.backlog.oldest_offset,
-                seconds=int(seconds),
-            )
-            for progress, seconds in self._detector.stuck[:MAX_STUCK_LISTED]
-        ]
 
     def add_metrics(self, families: MetricFamilies, limit: int) -> None:
         """Add the series of at most `limit` positions. Stuck ones and those with losses come first."""

@@ -20,10 +20,12 @@ from typing import NamedTuple
 from liftbridge.broker.cursors.store import NO_POSITION
 from liftbridge.broker.groups.backlogs import Backlog, ReaderPosition
 from liftbridge.broker.stream_info.lookup import StreamPartition
+from liftbridge.proto import cluster_pb2
 
 STUCK_SECONDS = 120.0
 # A member is busy if it advances in a partition, and still lags there by this much.
 BUSY_LAG_SECONDS = 30.0
+MAX_STUCK_LISTED = 100
 
 
 class GroupProgress(NamedTuple):
@@ -77,6 +79,20 @@ class StuckGroupDetector:
         self.stuck = sorted(
             ((partition, waited[partition.position]) for partition in stuck), key=lambda pair: -pair[1]
         )
+
+    def describe(self) -> list[cluster_pb2.StuckGroup]:
+        """Return the partitions that have been stuck the longest, for the status."""
+        return [
+            cluster_pb2.StuckGroup(
+                group=progress.position.group,
+                stream=progress.position.where[0],
+                partition=progress.position.where[1],
+                consumer=progress.owner,
+                offset=progress.backlog.oldest_offset,
+                seconds=int(seconds),
+            )
+            for progress, seconds in self.stuck[:MAX_STUCK_LISTED]
+        ]
 
     def _is_busy(self, progress: GroupProgress) -> bool:
         where, offset, group = progress.position

@@ -17,6 +17,7 @@ from functools import partial
 
 import trio
 
+from liftbridge.broker.erasure.handler import EraseHandler
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.queues.dead_letters import DeadLetterStore, extend_retention
 from liftbridge.broker.queues.description import add_metrics, count_unread, describe
@@ -24,7 +25,7 @@ from liftbridge.broker.queues.isolation_polls import WorkerIsolationCoordinator
 from liftbridge.broker.queues.leaders import PartitionLeaderClient, deposed
 from liftbridge.broker.queues.loading import BackgroundLoader
 from liftbridge.broker.queues.running import QueueDependencies, RunningQueue, now
-from liftbridge.broker.queues.store import Erase, QueueStateStore
+from liftbridge.broker.queues.store import QueueStateStore
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.model import PartitionRecord, is_unfinished
@@ -59,9 +60,9 @@ logger = logging.getLogger("liftbridge.queues")
 class QueueManager:
     """The manager of the locally led work queues. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, services: ServiceRegistry, tasks: trio.Nursery, erase: Erase) -> None:
+    def __init__(self, services: ServiceRegistry, tasks: trio.Nursery, erasing: EraseHandler) -> None:
         self.leaders = PartitionLeaderClient(services)
-        self.store = QueueStateStore(self.leaders, tasks, erase)
+        self.store = QueueStateStore(self.leaders, tasks, erasing)
         self.max_open = services.config.queues.max_open_jobs
         self.dead_letters = DeadLetterStore(services.config, self.leaders)
         polls = WorkerIsolationCoordinator(self.leaders, self._reserve_workers)

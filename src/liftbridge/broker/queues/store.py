@@ -14,13 +14,14 @@ import time
 import uuid
 import zlib
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 import trio
 
 from liftbridge._log import RecordFilter
 from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE
+from liftbridge.broker.erasure.handler import EraseHandler
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.queues.leaders import (
@@ -47,9 +48,6 @@ from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import retrying
 
 STORE = PeerRequest("queues.store", Request, or_status(Answer))
-
-Erase = Callable[[StreamRecord, int, Sequence[int]], Awaitable[None]]
-"""A function that erases offsets of a partition, skipping those that are already erased."""
 
 logger = logging.getLogger("liftbridge.queues")
 
@@ -94,9 +92,9 @@ class _OldReasonIndex:
 class QueueStateStore:
     """The persistent state of all queues, in `__cursors`. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, leaders: PartitionLeaderClient, tasks: trio.Nursery, erase: Erase) -> None:
+    def __init__(self, leaders: PartitionLeaderClient, tasks: trio.Nursery, erasing: EraseHandler) -> None:
         self._tasks = tasks
-        self._erase = erase
+        self._erasing = erasing
         self._old_reasons: dict[int, _OldReasonIndex] = {}
         self._leaders = leaders
         self._subject = f"{leaders.controller.namespace}.queues".encode()
@@ -135,7 +133,7 @@ class QueueStateStore:
         try:
             table = await self._table(*await self._leaders.led_partition(CURSORS_STREAM, number))
             if offsets := self._old_reasons[number].of_erased_jobs(self._leaders.state, table):
-                await self._erase(self.cursors(), number, offsets)
+                await self._erasing.copy_erasures(self.cursors(), number, offsets, only_stored=True)
         except (RpcFailedError, MetadataError) as error:  # the next load or erasure tries again
             logger.info("%s/%d was not checked for reasons of erased jobs: %s", CURSORS_STREAM, number, error)
 

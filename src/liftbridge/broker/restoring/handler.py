@@ -43,7 +43,7 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica, Rep
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.broker.stream_info.offsets import Describe
+from liftbridge.broker.stream_info.describer import StreamDescriber
 from liftbridge.broker.stream_info.settings import requested_settings
 from liftbridge.broker.stream_info.warnings import warn_about_overlap
 from liftbridge.core.metadata.mirrors import refuse_mirror
@@ -84,9 +84,11 @@ _logger = logging.getLogger("liftbridge.broker.api.restoring")  # JSON logs show
 
 
 class RestoreHandler:
-    """The handler of `ExportStream` and of the restore RPCs. `describe` returns the offsets of partitions."""
+    """The handler of `ExportStream` and of the restore RPCs."""
 
-    def __init__(self, services: ServiceRegistry, stores: ConsumerStateStoreSet, describe: Describe) -> None:
+    def __init__(
+        self, services: ServiceRegistry, stores: ConsumerStateStoreSet, describer: StreamDescriber
+    ) -> None:
         self._config = services.config
         self._controller = services[ClusterService].controller
         self._replicas = services[PartitionService].replicas
@@ -94,7 +96,7 @@ class RestoreHandler:
         self._pausing = services[PartitionService].pausing
         self._quotas = services[QuotaService].publishing
         self._stores = stores
-        self._describe = describe
+        self._describer = describer
         self._append_lock = trio.Lock()
 
     # -- exporting ---------------------------------------------------------------------------------------
@@ -247,7 +249,9 @@ class RestoreHandler:
                 await self._pausing.set_readonly(stream.name, (), readonly=True)
             with trio.move_on_after(LEADER_TIMEOUT):
                 await self._readiness.wait(self._controller.state.stream(stream.name))
-            described = await self._describe(cluster_pb2.DescribeStreamsRequest(streams=[stream.name]))
+            described = await self._describer.describe(
+                cluster_pb2.DescribeStreamsRequest(streams=[stream.name])
+            )
             ends = [offset for each in described.streams for offset in each.next]
             if len(ends) < len(stream.partitions) or -1 in ends:
                 name = shown(stream.name)

@@ -12,7 +12,6 @@ Tests: tests/cli/clusters/test_cli_health.py.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
 from dataclasses import asdict
 
 from liftbridge import __version__
@@ -20,6 +19,7 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.live_servers import ask_members
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.datadir.service import StorageService
+from liftbridge.broker.groups.stuck import StuckGroupDetector
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.leadership.service import LeadershipService
 from liftbridge.broker.partitions.maintenance.service import MaintenanceService
@@ -40,9 +40,7 @@ _OF_METADATA = (PartitionProblemCause.NO_LEADER, PartitionProblemCause.TOO_FEW_I
 class HealthReportCollector:
     """The collector of the problems of this server and all others."""
 
-    def __init__(
-        self, services: ServiceRegistry, stuck_groups: Callable[[], Iterable[cluster_pb2.StuckGroup]]
-    ) -> None:
+    def __init__(self, services: ServiceRegistry, stuck_groups: StuckGroupDetector) -> None:
         self._stuck_groups = stuck_groups
         self._services = services
         self._access = services[AccessControlService]
@@ -68,7 +66,7 @@ class HealthReportCollector:
         health.notices.extend(self._readiness.zero_subject_warnings(self._state.streams.values()))
         health.notices.extend(self._standbys.notices())
         health.quotas.extend(self._services[QuotaService].reached())
-        health.stuck_groups.extend(self._stuck_groups())
+        health.stuck_groups.extend(self._stuck_groups.describe())
         progress = self._scrubber.progress
         health.stored_bytes = progress.stored
         health.checked_bytes = progress.checked

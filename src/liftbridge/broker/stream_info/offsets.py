@@ -5,7 +5,7 @@ Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/t
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -15,6 +15,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.stream_info.describer import StreamDescriber
 from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.operation_format import decode_stream_id
@@ -28,8 +29,6 @@ FIND_TIME = PeerRequest("partitions.find-time", internal_pb2.OffsetQuery, intern
 # How many partitions are resumed concurrently, so that they share syncs of the metadata journal.
 RESUMES_AT_ONCE = 64
 
-Describe = Callable[[cluster_pb2.DescribeStreamsRequest], Awaitable[cluster_pb2.DescribeStreamsResponse]]
-
 
 @dataclass(frozen=True)
 class OffsetRange:
@@ -40,23 +39,20 @@ class OffsetRange:
 
 
 class PartitionOffsetLookup:
-    """Cluster-wide queries for offset ranges and offsets by time.
-
-    `describe` returns the offsets of partitions from their leaders.
-    """
+    """Cluster-wide queries for offset ranges and offsets by time."""
 
     def __init__(
         self,
         controller: MetadataController,
         replicas: ReplicaManager,
         pausing: PartitionPauseManager,
-        describe: Describe,
+        describer: StreamDescriber,
         requests: RequestRouter,
     ) -> None:
         self._state = controller.state
         self._replicas = replicas
         self._pausing = pausing
-        self._describe = describe
+        self._describer = describer
         self._requests = requests
         requests.serve(FIND_TIME, self._find_own)
 
@@ -65,7 +61,7 @@ class PartitionOffsetLookup:
         names = sorted(streams)
         if not names:
             return {}
-        response = await self._describe(
+        response = await self._describer.describe(
             cluster_pb2.DescribeStreamsRequest(streams=names, omit_oldest_time=True)
         )
         ranges = {}
