@@ -136,6 +136,14 @@ def test_a_server_that_does_not_answer_is_not_shown_as_up():
     ]
 
 
+def test_impaired_server_is_shown_with_its_cause():
+    snapshot = seen("a", ("a", replace(server("b"), impairment="slow_disk")))
+    assert [(each["state"], each["impairment"]) for each in servers_of(snapshot)] == [
+        ("active", None),
+        ("active", "slow_disk"),
+    ]
+
+
 def test_what_nobody_may_know_is_not_called_well():
     poller = ClusterPoller(ConnectionTarget((), None, 1.0))
     poller.take(replace(seen("a"), status=None, missing=("The health is not known.",)))

@@ -1,7 +1,8 @@
 """A slow or full server leaves its partitions to the others, unless they are no better, and returns."""
 
 import itertools
-from unittest.mock import patch
+from argparse import Namespace
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
@@ -23,6 +24,7 @@ from virtual_cluster.steps import (
 )
 from virtual_cluster.world import world
 
+from liftbridge.cli.clusters import status
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.messages import subscribe
 from liftbridge.client import AckPolicy, Move, PublishError, StatusCode
@@ -47,6 +49,14 @@ async def causes_of(client, name):
     return [problem.cause for problem in broker.problems]
 
 
+async def listed(client, name, *, terminal):
+    """Return the state and the impairment that `cluster brokers` prints for a server."""
+    output = Mock(terminal=terminal)
+    await status.brokers(Namespace(), client, output)
+    (row,) = (each for each in output.table.call_args.args[1] if each[0] == name)
+    return row[3], row[-1]
+
+
 @pytest.mark.parametrize(
     ("fault", "role"),
     [("disk_slow", "controller"), ("disk_full", "other"), ("network_slow", "other")],
@@ -69,12 +79,16 @@ async def test_impaired_leader_leaves_says_why_and_returns(cluster, fault, role)
         assert {*(await client.partition(STREAM)).isr} == {*others}
         assert await controller_of(client) != victim
         assert (causes := await causes_of(client, victim)) == [fault], causes
+        label = {"disk_slow": "slow_disk", "disk_full": "cannot_store", "network_slow": "slow_network"}[fault]
+        assert await listed(client, victim, terminal=True) == ("impaired", label)
+        assert await listed(client, victim, terminal=False) == ("active", label)
         assert cluster.readiness(victim).ready == (fault != "disk_full")
         cluster.disks[victim].repair()
         cluster.network.delay(victim, others, 0)
         with within(15, f"{victim} is back"):
             await wait_in_sync(client, *cluster.names)
         assert await causes_of(client, victim) == []
+        assert await listed(client, victim, terminal=True) == ("active", "-")
         tasks.cancel_scope.cancel()
     assert (await read_all(cluster))[: len(acked)] == acked
 

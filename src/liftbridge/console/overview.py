@@ -127,6 +127,7 @@ def _server_document(broker: BrokerStatus) -> dict[str, object]:
         "rack": broker.rack or None,
         "machine": broker.machine or None,
         "state": "silent" if _is_silent(broker) else broker.state.value,
+        "impairment": broker.impairment or None,
         "controller": broker.controller,
         "votes": broker.votes,
         "leaders": broker.leaders,

@@ -43,7 +43,7 @@ class Problem(_message.Message):
     def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., advice: _Optional[str] = ..., stores: bool = ..., reads: bool = ..., since: _Optional[int] = ..., broker: _Optional[str] = ..., peer: _Optional[str] = ...) -> None: ...
 
 class BrokerStatus(_message.Message):
-    __slots__ = ("id", "addresses", "rack", "state", "epoch", "replicas", "leaders", "votes", "controller", "feature_level", "hindrance", "problems", "stored_bytes", "checked_bytes", "version", "notices", "machine", "disk", "quotas")
+    __slots__ = ("id", "addresses", "rack", "state", "epoch", "replicas", "leaders", "votes", "controller", "feature_level", "hindrance", "problems", "stored_bytes", "checked_bytes", "version", "notices", "machine", "disk", "impairment", "quotas")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -62,6 +62,7 @@ class BrokerStatus(_message.Message):
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
+    IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
     id: str
     addresses: _containers.RepeatedScalarFieldContainer[str]
@@ -81,8 +82,9 @@ class BrokerStatus(_message.Message):
     notices: _containers.RepeatedScalarFieldContainer[str]
     machine: str
     disk: DiskSpace
+    impairment: str
     quotas: _containers.RepeatedCompositeFieldContainer[ReachedQuota]
-    def __init__(self, id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., replicas: _Optional[int] = ..., leaders: _Optional[int] = ..., votes: bool = ..., controller: bool = ..., feature_level: _Optional[int] = ..., hindrance: _Optional[str] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., machine: _Optional[str] = ..., disk: _Optional[_Union[DiskSpace, _Mapping]] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., replicas: _Optional[int] = ..., leaders: _Optional[int] = ..., votes: bool = ..., controller: bool = ..., feature_level: _Optional[int] = ..., hindrance: _Optional[str] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ..., stored_bytes: _Optional[int] = ..., checked_bytes: _Optional[int] = ..., version: _Optional[str] = ..., notices: _Optional[_Iterable[str]] = ..., machine: _Optional[str] = ..., disk: _Optional[_Union[DiskSpace, _Mapping]] = ..., impairment: _Optional[str] = ..., quotas: _Optional[_Iterable[_Union[ReachedQuota, _Mapping]]] = ...) -> None: ...
 
 class DiskSpace(_message.Message):
     __slots__ = ("free_bytes", "total_bytes", "min_free_bytes", "trend", "trend_seconds", "seconds_left")

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.cluster.health.released_names import status_state
+from liftbridge.broker.cluster.health.released_names import impairment_label, status_state
 from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import metadata_problem
@@ -95,6 +95,7 @@ async def describe_cluster(
             rack=broker.zone,
             machine=broker.machine,
             state=status_state(broker.health),
+            impairment=impairment_label(broker.impairment) if broker.alive else "",
             epoch=broker.epoch,
             replicas=held[broker.id],
             leaders=led[broker.id],

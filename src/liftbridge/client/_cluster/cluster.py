@@ -130,6 +130,9 @@ class BrokerStatus:
     """The same for all servers on one machine; empty if it is unknown."""
     disk: DiskSpace | None = field(default=None, compare=False)
     """The free space, or None if the server does not respond or is too old. Comparisons ignore it."""
+    impairment: str = ""
+    """Why the running server leaves its work to the others: `slow_disk`, `slow_network`, `cannot_store` or
+    `no_nats`. It is empty if the server is not impaired, and `state` does not show it."""
 
 
 @dataclass(frozen=True, slots=True)

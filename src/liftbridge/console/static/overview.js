@@ -54,9 +54,10 @@ export function Tile({ name, value, unit }) {
 }
 
 const STATES = { active: "good", fenced: "bad", silent: "bad", draining: "note", removing: "note" };
-const STATE_WORDS = { active: "up", fenced: "down", draining: "drained", removing: "leaving", silent: "no answer", unknown: "not known" };
+const STATE_WORDS = { active: "up", fenced: "down", draining: "drained", removing: "being removed", silent: "no answer", unknown: "not known" };
 
 export function ServerState({ server }) {
+  if (server.state === "active" && server.impairment) return html`<${Badge} level="warn">impaired</${Badge}>`;
   const level = server.state === "active" && server.problems?.length ? "warn" : STATES[server.state] || "";
   return html`<${Badge} level=${level}>${STATE_WORDS[server.state] || server.state}</${Badge}>`;
 }
