@@ -7,7 +7,7 @@ import pytest
 from callers import unframe
 from lane_cluster import NOW, Cluster
 
-from liftbridge.native._wire import NatsParser, PublishCallKind, PublishWaitReason
+from liftbridge.native._wire import LaneNotEmpty, NatsParser, PublishCallKind, WindowFull
 from liftbridge.proto import api_pb2
 
 UNCONFIRMED_LIMIT = 8 << 20
@@ -29,8 +29,11 @@ class Leader:
     def publish(self, *values):
         """Return what NATS gets."""
         for value in values:
-            self.call.credit = 1 << 20  # as if it had waited for its turn
-            self.server.feed(self.call, api_pb2.PublishRequest(stream="s", value=value))
+            request = api_pb2.PublishRequest(stream="s", value=value)
+            self.server.feed(self.call, request)
+            if isinstance(self.call.wait, WindowFull):
+                self.call.wait.resume(1 << 20)  # as if it had waited for its turn
+                self.server.feed(self.call, request)
         return self.take_payloads()
 
     def take_payloads(self):
@@ -92,9 +95,9 @@ def test_lane_waits_once_for_the_messages_that_went_through_nats(leader):
 def test_message_through_nats_waits_for_those_in_the_lane(leader):
     leader.publish(b"a")
     leader.set_route(via_nats=True)
-    assert (leader.publish(b"b"), leader.call.wait_reason) == ([], PublishWaitReason.LANE_NOT_EMPTY)
+    assert (leader.publish(b"b"), type(leader.call.wait)) == ([], LaneNotEmpty)
     leader.partition.commit()
-    assert [part.is_finished for part in leader.call.wait_detail] == [True]
+    assert [part.is_finished for part in leader.call.wait.parts] == [True]
     assert not is_copy(*leader.publish(b"b"))
 
 

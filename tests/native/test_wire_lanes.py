@@ -13,7 +13,6 @@ from rounds import soak
 from liftbridge.native._wire import (
     Part,
     PublishCallKind,
-    PublishWaitReason,
     RequestBudgetBase,
     stored_producer,
 )
@@ -81,7 +80,7 @@ class Client:
         else:
             self.unanswered[first] = api_pb2.PublishRequest(**messages[0], **fields)
         self.server.feed(self.call, self.unanswered[first])
-        assert self.call.wait_reason is PublishWaitReason.NO_WAIT
+        assert self.call.wait is None
 
     def read(self):
         kind = api_pb2.PublishBatchResponse if self.kind is BATCH_CALL else api_pb2.PublishResponse

@@ -9,11 +9,14 @@ from hypothesis import strategies as st
 from rounds import soak
 
 from liftbridge.native._wire import (
+    AckInboxUnchecked,
     AckRouter,
     NatsParser,
+    PartitionNotReady,
+    PayloadLimitUnchecked,
     PermittedRoutes,
     PublishCallKind,
-    PublishWaitReason,
+    QuotaExceeded,
     QuotaMeter,
     RouteTable,
     StreamRoute,
@@ -153,8 +156,11 @@ def test_requests_become_envelopes(owner):
 )
 def test_refused_requests_are_answered(owner, fields, code, text, reason):
     call = owner.open(max_payload=1500)
-    call.limit_checked = True
-    call.feed(frame(api_pb2.PublishRequest(correlationId="c", **fields)))
+    request = frame(api_pb2.PublishRequest(correlationId="c", **fields))
+    if not call.feed(request):
+        assert isinstance(call.wait, PayloadLimitUnchecked)
+        call.wait.resume()
+        call.feed(request)
     assert call.upstream.take() == b""
     (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert answer.HasField("ack")
@@ -171,14 +177,19 @@ def test_limit_of_nats_is_checked_before_a_message_is_refused(owner):
         for size in (1, 2000)
     )
     assert call.feed(small + large + small) == len(small)
-    assert (call.wait_reason, call.responses.outstanding) == (PublishWaitReason.PAYLOAD_LIMIT, 1)
+    assert (type(call.wait), call.responses.outstanding) == (PayloadLimitUnchecked, 1)
     call.upstream.max_message = 5000  # it was raised
     assert call.feed(large + small) == len(large + small)
-    assert (call.wait_reason, call.responses.outstanding, call.responses.take_answers()) == (
-        PublishWaitReason.NO_WAIT,
-        3,
-        b"",
-    )
+    assert (call.wait, call.responses.outstanding, call.responses.take_answers()) == (None, 3, b"")
+
+
+def test_check_of_the_limit_holds_only_for_the_requests_that_had_arrived(owner):
+    call = owner.open(max_payload=1500)
+    large = frame(api_pb2.PublishRequest(stream="orders", value=b"x" * 2000))
+    assert call.feed(large * 2) == 0
+    call.wait.resume()
+    assert call.feed(large * 2) == 2 * len(large)
+    assert (call.feed(large), type(call.wait)) == (0, PayloadLimitUnchecked)
 
 
 def test_requests_without_nats_get_errors(owner):
@@ -209,7 +220,7 @@ def test_requests_before_a_malformed_one_are_published(owner):
     call = owner.open()
     good, bad = frame(api_pb2.PublishRequest(stream="orders")), b"\0\0\0\0\x02\x0a\x05"
     assert call.feed(good + good + bad + good) == 2 * len(good)
-    assert call.wait_reason is PublishWaitReason.NO_WAIT
+    assert call.wait is None
     assert len(publishes(call.upstream.take())) == 2
     with pytest.raises(ValueError, match="PublishRequest"):
         call.feed(bad + good)
@@ -226,7 +237,7 @@ def test_request_to_a_readonly_partition_is_refused(owner):
         for partition in range(3):
             route.mark(partition, readonly=partition in readonly, waiting=False)
         assert call.feed(b"".join(data)) == len(b"".join(data))
-        assert call.wait_reason is PublishWaitReason.NO_WAIT
+        assert call.wait is None
         answers = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
         assert [answer.correlationId for answer in answers] == [f"{partition}" for partition in readonly]
         for answer in answers:
@@ -247,15 +258,16 @@ def test_requests_wait_for_a_resuming_partition(owner):
     call.upstream.take()
     route.mark(1, readonly=False, waiting=True)
     taken = call.feed(whole)
-    assert (taken, call.wait_reason) == (len(data[0]), PublishWaitReason.PARTITION_NOT_READY)
+    assert (taken, type(call.wait)) == (len(data[0]), PartitionNotReady)
     assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders"]
-    assert call.blocked == ("orders", 1, "1")
+    assert (call.wait.stream, call.wait.partition, call.wait.correlation_id) == ("orders", 1, "1")
     # Nothing has changed: it stops at the same place, and nothing is sent twice.
-    assert (call.feed(whole[taken:]), call.wait_reason) == (0, PublishWaitReason.PARTITION_NOT_READY)
+    assert (call.feed(whole[taken:]), type(call.wait)) == (0, PartitionNotReady)
     assert (call.upstream.take(), call.responses.take_answers()) == (b"", b"")
     # Waiting was in vain for the first one; the next one waits anew.
-    more = call.feed(whole[taken:], ("INTERNAL", "the disk is gone"))
-    assert (more, call.wait_reason) == (len(data[1]) + len(data[2]), PublishWaitReason.PARTITION_NOT_READY)
+    call.wait.fail("INTERNAL", "the disk is gone")
+    more = call.feed(whole[taken:])
+    assert (more, type(call.wait)) == (len(data[1]) + len(data[2]), PartitionNotReady)
     (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert answer.asyncError == api_pb2.PublishAsyncError(
         code="INTERNAL", message="the disk is gone", reasonCode="INTERNAL"
@@ -264,8 +276,9 @@ def test_requests_wait_for_a_resuming_partition(owner):
     assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders.2"]
     route.mark(1, readonly=False, waiting=False)
     # A failure that was overtaken by a resume refuses nothing.
-    assert call.feed(whole[taken + more :], ("INTERNAL", "the disk is gone")) == len(data[3])
-    assert call.wait_reason is PublishWaitReason.NO_WAIT
+    call.wait.fail("INTERNAL", "the disk is gone")
+    assert call.feed(whole[taken + more :]) == len(data[3])
+    assert call.wait is None
     assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders.1"]
     assert call.responses.take_answers() == b""
 
@@ -274,7 +287,7 @@ def test_requests_do_not_wait_for_a_readonly_partition(owner):
     call = owner.open()
     owner.table.get(b"strict").mark(0, readonly=True, waiting=True)
     call.feed(frame(api_pb2.PublishRequest(stream="strict", ackPolicy="NONE")))
-    assert call.wait_reason is PublishWaitReason.NO_WAIT
+    assert call.wait is None
     (answer,) = unframe(call.responses.take_answers(), api_pb2.PublishResponse)
     assert answer.asyncError.code == api_pb2.PublishAsyncError.READONLY
 
@@ -434,11 +447,11 @@ def test_quotas_are_charged_together_or_not_at_all(owner):
     refused = frame(api_pb2.PublishRequest(stream="orders", partition=9))
     good = frame(api_pb2.PublishRequest(stream="orders", value=bytes(90)))  # of 100 bytes
     assert call.feed(refused * 5 + good * 9) == 5 * len(refused) + 3 * len(good)
-    assert (call.wait_reason, call.meter.due) == (PublishWaitReason.QUOTA_EXCEEDED, (messages, "ann", 1))
+    assert (type(call.wait), call.wait.charge) == (QuotaExceeded, (messages, "ann", 1))
     assert of_streams.available_at("orders", 0) == pytest.approx(700)
     # The call has waited for its turn, in which it may take a slice.
     messages.charge_at("ann", 1, 0)
-    call.meter.mark_paid()
+    call.wait.resume()
     assert call.feed(good * 6) == 2 * len(good)
     assert call.feed(good * 4) == 0
     assert (messages.available_at("ann", 0), of_streams.available_at("orders", 0)) == pytest.approx((-3, 500))
@@ -567,10 +580,15 @@ def test_unary_publish_without_ack_has_no_inbox(owner, policy, wait):
 def open_unary(owner, subject=b"", **fields):
     """Return a unary call that has published a message, and the inbox of that message."""
     call = owner.open(unary=True)
-    call.inbox_checked = True
     if subject:
         call.use_subject(subject)
-    assert call.offer(api_pb2.PublishRequest(**fields).SerializeToString())
+    request = api_pb2.PublishRequest(**fields)
+    if request.ackInbox:
+        assert (call.feed(frame(request)), type(call.wait)) == (0, AckInboxUnchecked)
+        call.wait.resume()
+        assert call.feed(frame(request))
+    else:
+        assert call.offer(request.SerializeToString())
     [(_, message)] = publishes(call.upstream.take())
     return call, message.ackInbox.encode()
 

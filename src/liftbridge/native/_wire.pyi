@@ -1,14 +1,12 @@
 import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import IntEnum
-from typing import Any, Final, Generic, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, Protocol, type_check_only
 
 from typing_extensions import Buffer, Self
 
 from liftbridge._log import BatchBuilder, DeduplicationState, KeyTable
 from liftbridge.protocol.reasons import Reason
-
-_Owner = TypeVar("_Owner")
 
 class ProtocolError(Exception): ...
 
@@ -378,11 +376,9 @@ class TokenBucketQuotaBase:
     def charge_at(self, owner: str, amount: int, now: float) -> int: ...
 
 class QuotaMeter:
-    due: Final[tuple[Any, str, int]]
     def __init__(
         self, quotas: tuple[TokenBucketQuotaBase, ...], client: str, clock: Callable[[], float]
     ) -> None: ...
-    def mark_paid(self) -> None: ...
 
 class PublisherTraffic:
     meter: Final[TrafficMeter]
@@ -475,7 +471,7 @@ class PublishLane:
     is_numbered: bool
     twins: list[tuple[StreamRoute, int]] | None
     is_preparing: Final[bool]
-    def last_unordered_part(self, owner: CallResponses[Any] | None) -> Part | None: ...
+    def last_unordered_part(self, owner: CallResponses | None) -> Part | None: ...
     def retry(self, writer: FrameWriter | None, max_cost: int = ...) -> None: ...
     def is_twin_sending(self) -> bool: ...
     def begin_flush(self) -> bool: ...
@@ -519,20 +515,57 @@ class PublishCallKind(IntEnum):
     STREAM_CALL = 2
     BATCH_CALL = 3
 
-class PublishWaitReason(IntEnum):
-    NO_WAIT = 0
-    BACKLOG = 1
-    WINDOW_FULL = 2
-    PARTITION_NOT_READY = 3
-    METADATA_UNCONFIRMED = 4
-    PRODUCER_UNPLACED = 5
-    ACK_INBOX_UNCHECKED = 6
-    PAYLOAD_LIMIT = 7
-    LANE_NOT_EMPTY = 8
-    QUOTA_EXCEEDED = 9
+class PublishWait:
+    stream: Final[str]
+    partition: Final[int]
+    correlation_id: Final[str]
+    def fail(self, reason: Reason, text: str) -> None: ...
 
-class CallResponses(Generic[_Owner]):
-    owner: _Owner | None
+class CallBacklog(PublishWait):
+    def resume(self) -> None: ...
+
+class WindowFull(PublishWait):
+    lane: Final[PublishLane]
+    share: Final[LaneShare]
+    cost: Final[int]
+    def resume(self, credit: int) -> None: ...
+
+class PartitionNotReady(PublishWait):
+    def resume(self) -> None: ...
+
+class MetadataUnconfirmed(PublishWait):
+    def resume(self) -> None: ...
+
+class ProducerUnplaced(PublishWait):
+    stream_id: Final[bytes]
+    partitions: Final[int]
+    producer: Final[int]
+    def resume(self, next_numbers: list[list[int]]) -> None: ...
+
+class AckInboxUnchecked(PublishWait):
+    via_nats: Final[bool]
+    def resume(self) -> None: ...
+
+class PayloadLimitUnchecked(PublishWait):
+    def resume(self) -> None: ...
+
+class LaneNotEmpty(PublishWait):
+    parts: Final[list[Part]]
+    def resume(self) -> None: ...
+
+class QuotaExceeded(PublishWait):
+    charge: Final[tuple[TokenBucketQuotaBase, str, int]]
+    def resume(self) -> None: ...
+
+@type_check_only
+class CallOwner(Protocol):
+    """`TaskCall` in broker/publishing/calls.py, or `_InlineCallOwner` in broker/publishing/inline.py."""
+
+    def answered(self) -> None: ...
+    def end_soon(self) -> None: ...
+
+class CallResponses:
+    owner: Final[CallOwner | None]
     inbox: Final[bytes]
     outlet: Http2MessageStreamBase | None
     flow: ConnectionFlowControl | None
@@ -551,34 +584,26 @@ class CallResponses(Generic[_Owner]):
     def has_failed_in(self, name: bytes) -> bool: ...
     def give_up(self, cause: str) -> None: ...
 
-class PublishCall(InlineRequestHandler, Generic[_Owner]):
+class PublishCall(InlineRequestHandler):
     kind: Final[PublishCallKind]
-    responses: CallResponses[_Owner]
+    responses: CallResponses
     silent: bool
     is_internal: bool
     denied: int
     meter: QuotaMeter | None
     counter: PublisherCounter | None
-    credit: int
-    wait_reason: Final[PublishWaitReason]
-    wait_detail: Final[Any]
-    blocked: Final[tuple[str, int, str]]
-    metadata_checked: bool
-    limit_checked: bool
-    inbox_checked: bool
-    lane_awaited: bool
+    wait: Final[PublishWait | None]
     published: Final[bool]
     stream: Final[str]
     def use_subject(
         self, subject: bytes, plain_recorders: Sequence[tuple[PlainNatsRoute, int]] = ()
     ) -> None: ...
-    def feed(self, frames: Buffer, failure: tuple[Reason, str] | None = None) -> int: ...
+    def feed(self, frames: Buffer) -> int: ...
     def restrict(
         self, permit: Callable[[bytes], tuple[Reason, str] | None], permitted: PermittedRoutes
     ) -> None: ...
-    def inherit(self, template: PublishCall[Any]) -> None: ...
+    def inherit(self, template: PublishCall) -> None: ...
     def offer(self, data: bytes) -> bool: ...
-    def place_producer(self, next_numbers: list[list[int]]) -> None: ...
 
 class AckRouter(SubscriptionSink):
     lanes: Final[LaneTable]
@@ -589,11 +614,11 @@ class AckRouter(SubscriptionSink):
     def __init__(self, prefix: bytes) -> None: ...
     def __len__(self) -> int: ...
     def open(
-        self, owner: _Owner, table: RouteTable, upstream: SendBuffer, kind: PublishCallKind = ...
-    ) -> PublishCall[_Owner]: ...
-    def close(self, call: PublishCall[_Owner]) -> None: ...
+        self, owner: CallOwner | None, table: RouteTable, upstream: SendBuffer, kind: PublishCallKind = ...
+    ) -> PublishCall: ...
+    def close(self, call: PublishCall) -> None: ...
     def lose(self, cause: str) -> None: ...
-    def deliver(self, call: PublishCall[Any], envelope: bytes) -> None: ...
+    def deliver(self, call: PublishCall, envelope: bytes) -> None: ...
     def refuse_larger(self, limit: int, cause: str, behind: str) -> None: ...
     def refuse_subject(self, subject: bytes, cause: str) -> None: ...
     def on_messages(self) -> None: ...

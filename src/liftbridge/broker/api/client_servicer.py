@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from functools import partial
 
-from liftbridge.broker.api.publish_servicer import PublishServicer
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cursors.handler import CursorHandler
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
@@ -21,28 +20,30 @@ from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.groups.heartbeats import GroupHeartbeatHandler
 from liftbridge.broker.keys.fetching import KeyFetcher
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.publishing.publishers import PublisherRegistry
+from liftbridge.broker.publishing.handlers import PublishHandlers
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.stream_admin.creation import StreamCreator
 from liftbridge.broker.stream_info.metadata import MetadataHandler
 from liftbridge.broker.subscriptions.handler import SubscriptionHandler
+from liftbridge.native._wire import PublishCallKind
 from liftbridge.net.rpc import (
     EncodedGrpcMessages,
     InlineUnaryCall,
     RpcRequest,
     inline,
+    raw_requests,
 )
-from liftbridge.proto import api_pb2
+from liftbridge.proto import api_grpc, api_pb2
 
 
-class ApiServicer(PublishServicer):
-    """The implementation of `proto.API`. The publish RPCs are in the base class."""
+class ApiServicer(api_grpc.APIServicer):
+    """The implementation of `proto.API`."""
 
     def __init__(
         self,
         services: ServiceRegistry,
         *,
-        publishers: PublisherRegistry,
+        publishing: PublishHandlers,
         creator: StreamCreator,
         metadata: MetadataHandler,
         subscriptions: SubscriptionHandler,
@@ -53,10 +54,10 @@ class ApiServicer(PublishServicer):
         consume: ConsumeHandler,
         forwarder: RpcForwarder,
     ) -> None:
-        super().__init__(services, publishers)
         self.forwarder = forwarder
         self._catalog = services[ClusterService].controller.catalog
         self._pausing = services[PartitionService].pausing
+        self._publishing = publishing
         self._creator = creator
         self._metadata = metadata
         self._subscriptions = subscriptions
@@ -106,6 +107,41 @@ class ApiServicer(PublishServicer):
         self, input_message: api_pb2.FetchPartitionMetadataRequest, request: RpcRequest
     ) -> api_pb2.FetchPartitionMetadataResponse | EncodedGrpcMessages:
         return await self._metadata.of_partition(input_message, request)
+
+    # -- publishing ------------------------------------------------------------------------------------
+
+    def _begin_publish(self, request: bytes, rpc: InlineUnaryCall) -> bool:
+        return self._publishing.inline.begin(request, rpc)
+
+    @inline(_begin_publish)
+    async def Publish(
+        self, input_message: api_pb2.PublishRequest, request: RpcRequest
+    ) -> EncodedGrpcMessages:
+        return await self._publishing.unary.publish(input_message, request)
+
+    def _begin_append(self, request: bytes, rpc: InlineUnaryCall) -> bool:
+        return self._publishing.inline.begin(request, rpc, PublishCallKind.APPEND_CALL)
+
+    @inline(_begin_append)
+    async def Append(self, input_message: api_pb2.AppendRequest, request: RpcRequest) -> EncodedGrpcMessages:
+        return await self._publishing.unary.publish(input_message, request)
+
+    async def PublishToSubject(
+        self, input_message: api_pb2.PublishToSubjectRequest, request: RpcRequest
+    ) -> EncodedGrpcMessages:
+        return await self._publishing.unary.publish_to_subject(input_message, request)
+
+    @raw_requests
+    async def PublishAsync(
+        self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest
+    ) -> None:
+        await self._publishing.streaming.serve(input_messages, request, PublishCallKind.STREAM_CALL)
+
+    @raw_requests
+    async def PublishBatches(
+        self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest
+    ) -> None:
+        await self._publishing.streaming.serve(input_messages, request, PublishCallKind.BATCH_CALL)
 
     # -- subscribing -----------------------------------------------------------------------------------
 

@@ -47,6 +47,7 @@ from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.leadership.service import LeadershipService
 from liftbridge.broker.partitions.maintenance.service import MaintenanceService
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.publishing.handlers import PublishHandlers
 from liftbridge.broker.publishing.own_messages import OwnMessagePublisher
 from liftbridge.broker.publishing.publishers import PUBLISHERS, PublisherRegistry
 from liftbridge.broker.queues.admin import QueueAdmin
@@ -86,7 +87,7 @@ SHUTDOWN_GRACE_PERIOD = 1.0
 class ApiService(BaseServerService):
     """The service that creates the gRPC servicers and registers the handlers of requests between servers."""
 
-    _clients: ApiServicer
+    _publishing: PublishHandlers
     _consume: ConsumeHandler
     _forwarder: RpcForwarder | None = None
     _group_lags: GroupLagMonitor | None = None
@@ -212,9 +213,10 @@ class ApiService(BaseServerService):
         queue_admin = QueueAdmin(self._queues)
         workers = WorkerHandler(self._queues, authorizer, services[QuotaService], forwarder)
         creator = StreamCreator(services, queue_admin)
-        self._clients = ApiServicer(
+        self._publishing = PublishHandlers(self._services, self._publishers)
+        clients = ApiServicer(
             services,
-            publishers=self._publishers,
+            publishing=self._publishing,
             creator=creator,
             metadata=MetadataHandler(services, lookup, responses, forwarder),
             subscriptions=local.subscriptions,
@@ -254,7 +256,7 @@ class ApiService(BaseServerService):
         if authorizer is not None:
             authorizer.changed = replicas.routes.table.touch
         self._connections.rpc.add([ReflectionServicer(), AlphaReflectionServicer()], starting=True)
-        servicers = [self._clients, operators, QueueServicer(workers, queue_admin, forwarder)]
+        servicers = [clients, operators, QueueServicer(workers, queue_admin, forwarder)]
         self._connections.rpc.add(servicers, guard=guard)
 
     async def stop(self) -> None:
@@ -274,7 +276,7 @@ class ApiService(BaseServerService):
             await health.wait_notified()
         await self._forwarder.go_subscriptions.before_ending_publishers()
         with trio.move_on_after(SHUTDOWN_GRACE_PERIOD):
-            await self._clients.finish_publishing()
+            await self._publishing.finish()
         await self._connections.rpc.shutdown(SHUTDOWN_GRACE_PERIOD)
 
     def problems(self) -> list[ServerProblem]:

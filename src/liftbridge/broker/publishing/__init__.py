@@ -4,8 +4,12 @@ A *lane* is this server's ordered path to one partition, and a *part* is a group
 together. The messages never reach Python: `native/wire/lanes.pxi` sends them, and `part_receiver.pxi` stores
 them.
 
+`handlers.py` builds the handlers of the publish RPCs: `inline.py` and `unary.py` for single requests, and
+`streaming.py` for streams of them. They share `calls.py`, and `waits.py` waits for whatever stops a call.
+`ack_inboxes.py` checks the inboxes that clients choose, `publishers.py` reports who publishes, and
+`own_messages.py` publishes to the internal streams.
+
 `supervisor.py` tells the lanes where their leaders are and when to retry, and `transport.py` connects them to
-other servers. `admission.py` queues the calls whose lane is full, and `producers.py` looks up which messages
-of a producer are already stored. `waits.py` waits for whatever stops a call, `overtaking.py` keeps the order
-with messages in NATS, and `own_messages.py` publishes to the internal streams.
+other servers. `admission.py` queues the calls whose lane is full, `producers.py` looks up which messages of a
+producer are already stored, and `overtaking.py` keeps the order with messages in NATS.
 """

@@ -5,8 +5,11 @@ Tests: tests/system/server/test_server_cursors.py, tests/system/server/test_serv
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.publishing.waits import CallWakeups, PublishWaiter
+from liftbridge.broker.publishing.calls import TaskCall
+from liftbridge.broker.publishing.waits import PublishWaiter
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.native._wire import PublishCallKind
 from liftbridge.proto import api_pb2
@@ -32,17 +35,13 @@ class OwnMessagePublisher:
 
         Raises MetadataError if the partition does not become ready, and MessageNotStoredError.
         """
-        wakeups = CallWakeups()
-        call = self._publisher.open(wakeups, PublishCallKind.UNARY_CALL)
-        call.is_internal = True
+        call = TaskCall(self._publisher, PublishCallKind.UNARY_CALL)
+        call.pipeline.is_internal = True
         frame = memoryview(message_frame(request.SerializeToString()))
-        try:
-            while not await self._publisher.feed(call, frame, None):
+        with closing(call):
+            while await call.feed(frame):
                 await self._waiter.wait(call, self)
-            while call.responses.outstanding:
-                await wakeups.answers.wait()
-        finally:
-            self._publisher.router.close(call)
+            await call.wait_answered()
         if call.responses.failed:
             error = api_pb2.PublishResponse.FromString(call.responses.take_answers()[PREFIX_SIZE:]).asyncError
             raise MessageNotStoredError(error.message, error.reasonCode)

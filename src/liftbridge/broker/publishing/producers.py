@@ -42,7 +42,7 @@ class ProducerLookup:
         requests.serve(PRODUCER_NUMBERS, self._answer)
 
     async def next_numbers(self, stream_id: bytes, count: int, producer: int) -> list[list[int]]:
-        """Return the argument of `PublishCall.place_producer`. Raises MetadataError."""
+        """Return the argument of `ProducerUnplaced.resume`. Raises MetadataError."""
         stream = self._state.stream_by_id(uuid.UUID(bytes=stream_id))
         if stream is None:
             return []

@@ -26,7 +26,7 @@ import trio
 
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.quotas.buckets import TokenBucketQuota, max_wait
-from liftbridge.native._wire import QuotaMeter
+from liftbridge.native._wire import QuotaExceeded, QuotaMeter
 from liftbridge.net.rpc import CallContext, RpcFailedError, RpcRequest, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
@@ -38,6 +38,13 @@ NOTICE_INTERVAL = 0.25
 
 Charge = tuple[TokenBucketQuota, str, int]
 """A charge against a quota: the quota, the client or stream that is charged, and the amount."""
+
+
+def charge_of(wait: QuotaExceeded) -> Charge:
+    """Return the charge for which the publish pipeline has stopped a call."""
+    quota, owner, amount = wait.charge
+    assert isinstance(quota, TokenBucketQuota), "`PublishQuotas.meter` has created the meter"
+    return quota, owner, amount
 
 
 class PublishQuotas:

@@ -35,7 +35,9 @@ cdef class AckRouter(LocalAckSink):
     def __dealloc__(self):
         bytes_free(&self.received)
 
-    def open(self, owner, RouteTable table, SendBuffer upstream, PublishCallKind kind=STREAM_CALL) -> PublishCall:
+    def open(
+        self, CallOwner owner, RouteTable table, SendBuffer upstream, PublishCallKind kind=STREAM_CALL,
+    ) -> PublishCall:
         """Return a new call with its own inbox. The caller must `close` it."""
         self.last_call += 1
         responses = CallResponses(owner, kind, b"%s%d" % (self.inboxes, self.last_call))

@@ -1,8 +1,8 @@
 # Admits the messages of `Publish`, `PublishAsync`, `PublishBatches`, `PublishToSubject` and `Append`. routing.pxi or
 # through_nats.pxi sends them on, and responses.pxi answers them.
 #
-# `PublishCall.publish` accepts a request, refuses it, or stops the call because it has to wait for something.
-# broker/publishing/waits.py does the waiting, and the same request is then submitted again.
+# `PublishCall.publish` accepts a request, refuses it, or stops the call because it has to wait for something
+# (waits.pxi). The same request is then submitted again.
 #
 # Invariants:
 # - A message that has to wait has had no effect yet and has not been charged to a quota. The earlier messages of its
@@ -10,10 +10,10 @@
 # - A permanent refusal rests on metadata that was current after the request had arrived.
 #
 # Uses: bytes, grpc, envelope, reasons, plain, request, read_cycle, stream, parts, batches, quota, routes, checks,
-# outgoing, lanes, responses, routing, through_nats, publishers
+# outgoing, lanes, responses, routing, through_nats, publishers, waits
 
 cdef enum:
-    MAX_CACHED = 1024  # how many names of denied or missing streams a call caches, and how many producers
+    MAX_CACHED = 1024  # how many names of denied or missing streams a call caches
     QUIET_CALL_COST = 65536  # a call with no more than this in flight does not wait behind a burst
 
 cdef bytes NO_SUCH_STREAM = encode_error(ERROR_NOT_FOUND, b"STREAM_NOT_FOUND", b"no such stream")
@@ -82,32 +82,27 @@ cdef class PublishCall(InlineRequestHandler):
         self.meter = template.meter
         self.counter = template.counter
 
-    def place_producer(self, list next_numbers not None) -> None:
-        """Handle PRODUCER_UNPLACED. For each earlier partition count under which the producer has stored messages,
-        the oldest first, `next_numbers` has a list with the number after the last one in each partition."""
-        if self.routing.earlier_numbers is None or len(self.routing.earlier_numbers) >= MAX_CACHED:
-            self.routing.earlier_numbers = {}
-        self.routing.earlier_numbers[self.wait_detail] = next_numbers
-
     # -- entering the pipeline
 
-    def feed(self, frames, tuple failure=None) -> int:
-        """Publish the requests in `frames` until one has to wait (see `wait_reason`). Returns the bytes consumed.
+    def feed(self, frames) -> int:
+        """Publish the requests in `frames` until one has to wait (see `wait`). Returns the bytes consumed.
 
-        If `failure` is given, waiting for the partition of the first request has failed, and that request gets
-        this reason and text. Also stops before an invalid request, and raises ValueError if it is the first one.
-        It stops after a few large batches too, which would otherwise block the event loop.
+        Also stops before an invalid request, and raises ValueError if it is the first one. It stops after a few large
+        batches too, which would otherwise block the event loop.
         """
         cdef Py_buffer view
-        cdef size_t taken
+        cdef size_t size, taken
         cdef const char* problem = NULL
         PyObject_GetBuffer(frames, &view, PyBUF_SIMPLE)
+        size = view.len
         try:
-            taken = self.take(<const uint8_t*> view.buf, view.len, failure, &problem)
+            taken = self.take(<const uint8_t*> view.buf, size, &problem)
         finally:
             PyBuffer_Release(&view)
         if problem != NULL and taken == 0:
             raise ValueError(problem.decode())
+        if taken == size:
+            self.passed &= ~(METADATA_CHECK | PAYLOAD_LIMIT_CHECK)  # later requests may have arrived after these checks
         return taken
 
     def offer(self, bytes data) -> bool:
@@ -117,11 +112,12 @@ cdef class PublishCall(InlineRequestHandler):
         cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(data)
         if not self.upstream.has_room() or decode_alone(self.kind, p, len(data), &request) < 0:
             return False
-        if self.begin_request(len(data) + MESSAGE_COST) != NO_WAIT:
+        if not self.begin_request(len(data) + MESSAGE_COST):
             return False
         try:
-            return self.publish(&request, self.find(&request), None) == NO_WAIT
+            return not self.publish(&request, self.find(&request))
         finally:
+            self.wait = None
             self.flush()
 
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1:
@@ -129,23 +125,19 @@ cdef class PublishCall(InlineRequestHandler):
         cdef const char* problem = NULL
         if not self.upstream.has_room():
             return 0
-        taken = self.take(data, size, None, &problem)
+        taken = self.take(data, size, &problem)
         if self.responses.answers.length:
             self.responses.send_answers()
         return taken
 
-    cdef Py_ssize_t take(self, const uint8_t* data, size_t size, tuple failure, const char** problem) except -1:
+    cdef Py_ssize_t take(self, const uint8_t* data, size_t size, const char** problem) except -1:
         """Implement `feed`. If a request is invalid, stop there and set `problem` to the error message."""
         cdef const uint8_t* p = data
         cdef const uint8_t* end = data + size
         cdef size_t length
         cdef Py_ssize_t count = 1, total = 0
         cdef DecodedRequest request
-        cdef bint has_begun = self.wait_reason not in (NO_WAIT, BACKLOG)
-        if self.wait_reason == WINDOW_FULL:
-            self.skips_windows = self.request_cost <= self.credit
-            self.credit -= self.request_cost
-        self.wait_reason = NO_WAIT
+        cdef bint has_begun = self.wait is not None and self.end_wait()
         try:
             while p < end and total < 2 * MAX_BATCH_MESSAGES:
                 length = message_length(p) if end - p >= GRPC_PREFIX else 0
@@ -161,19 +153,18 @@ cdef class PublishCall(InlineRequestHandler):
                     break
                 if has_begun:  # other calls have published while it waited
                     self.routing.lanes.shares.request += 1
-                else:
-                    self.wait_reason = self.begin_request(length + min(count, MAX_BATCH_MESSAGES) * MESSAGE_COST)
-                if self.wait_reason == NO_WAIT and self.kind == BATCH_CALL:
-                    self.wait_reason = <PublishWaitReason> self.publish_batch(&request, count, failure)
-                elif self.wait_reason == NO_WAIT:
-                    self.wait_reason = <PublishWaitReason> self.publish(&request, self.find(&request), failure)
-                if self.wait_reason != NO_WAIT:
-                    self.blocked = (
-                        request.stream[:request.stream_length].decode(), request.partition,
-                        request.correlation[:request.correlation_length].decode(),
-                    )
+                elif not self.begin_request(length + min(count, MAX_BATCH_MESSAGES) * MESSAGE_COST):
+                    self.stop(CallBacklog())
+                if self.wait is None and self.kind == BATCH_CALL:
+                    self.publish_batch(&request, count)
+                elif self.wait is None:
+                    self.publish(&request, self.find(&request))
+                if self.wait is not None:
+                    self.wait.stream = request.stream[:request.stream_length].decode()
+                    self.wait.partition = request.partition
+                    self.wait.correlation_id = request.correlation[:request.correlation_length].decode()
                     break
-                failure = None
+                self.failure = None
                 has_begun = False
                 total += count
                 p += GRPC_PREFIX + length
@@ -181,14 +172,30 @@ cdef class PublishCall(InlineRequestHandler):
             self.flush()
         return p - data
 
-    cdef PublishWaitReason begin_request(self, int64_t cost) noexcept:
+    cdef bint end_wait(self) except -1:
+        """Take over the result of `wait`, and return whether its request had passed `begin_request`."""
+        cdef PublishWait wait = self.wait
+        self.wait = None
+        if isinstance(wait, CallBacklog):
+            return False
+        self.passed |= wait.passed
+        self.failure = wait.failure
+        if wait.failure is not None and self.responses.batch is not None:
+            self.responses.batch.failures[wait.partition] = wait.failure
+        if isinstance(wait, WindowFull):
+            self.credit = (<WindowFull> wait).credit - self.request_cost
+            self.skips_windows = self.credit >= 0
+        return True
+
+    cdef bint begin_request(self, int64_t cost) noexcept:
+        """Return False if the call has a backlog."""
         if self.responses.has_backlog():
-            return BACKLOG
+            return False
         self.routing.lanes.shares.request += 1
         self.request_cost = cost
         self.skips_windows = cost <= self.credit or self.responses.inflight_cost + cost <= QUIET_CALL_COST
         self.credit -= cost
-        return NO_WAIT
+        return True
 
     cdef int flush(self) except -1:
         self.credit = 0
@@ -202,48 +209,44 @@ cdef class PublishCall(InlineRequestHandler):
         self.responses.update_charge()
         return 0
 
-    cdef int publish_batch(self, DecodedRequest* common, size_t count, tuple failure) except -1:
+    cdef int publish_batch(self, DecodedRequest* common, size_t count) except -1:
         """Run `publish` for the remaining messages of a batch. If one has to wait, `common` gets its partition."""
         cdef DecodedRequest request
         cdef const uint8_t* p = common.start
         cdef CallStream stream = self.find(common)
         cdef PendingBatch batch = self.responses.batch
         cdef uint32_t index
-        cdef int wait_reason
         if batch is None:
             if (error := check_batch(common, count)) is not None:
                 return self.refuse(common, error, False)
             self.responses.begin_batch(common, count)
             batch = self.responses.batch
-        elif failure is not None:
-            batch.failures[self.blocked[1]] = failure
         assert count == batch.count, "a request that had to wait must be submitted again"
         for index in range(count):
             p = next_message(common, p, index, &request)
             if index < batch.submitted:
                 continue
-            wait_reason = self.publish(&request, stream, None)
-            if wait_reason != NO_WAIT:
+            if self.publish(&request, stream):
                 common.partition = request.partition
-                return wait_reason
+                return True
             batch.results[index].partition = <uint32_t> request.partition
             batch.by_key |= request.by_key
             batch.submitted += 1
         self.responses.end_batch()
-        return NO_WAIT
+        return False
 
     # -- the steps
 
-    cdef int publish(self, DecodedRequest* request, CallStream stream, tuple failure) except -1:
-        """Publish a request, or answer it with an error. Returns the `PublishWaitReason` if neither is possible yet.
+    cdef int publish(self, DecodedRequest* request, CallStream stream) except -1:
+        """Publish a request, or answer it with an error. If neither is possible yet, set `wait` and return True.
 
-        `stream` is the result of `find`.
+        `stream` is the result of `find`. The steps that this method calls return the same.
         """
         cdef StreamRoute route
         cdef bytes error
         if stream is None:
             if self.denial is None:
-                return self.refuse_if_current(request, None, NO_SUCH_STREAM, failure)
+                return self.refuse_if_current(request, None, NO_SUCH_STREAM)
             self.denied += 1
             return self.refuse(request, self.denial, False)
         route = stream.route
@@ -251,24 +254,24 @@ cdef class PublishCall(InlineRequestHandler):
             request.inbox_length = 0
         if numbering_of(request) == NUMBERED_PER_STREAM:
             if (error := check_stream_number(request, route)) is not None:
-                return self.refuse_if_current(request, None, error, failure)
+                return self.refuse_if_current(request, None, error)
             if not self.routing.place_numbered(request, route):
-                self.wait_detail = route.stream_id, route.partitions, request.numbered.producer
-                return self.wait_or_fail(request, PRODUCER_UNPLACED, failure)
+                unplaced = ProducerUnplaced(self.routing, route, request.numbered.producer)
+                return self.stop_or_fail(request, unplaced, is_placed=False)
         if route.internal and not self.is_internal:
-            return self.refuse_if_current(request, None, ONLY_SERVERS, failure)
+            return self.refuse_if_current(request, None, ONLY_SERVERS)
         if (error := check_request(request, self.kind == APPEND_CALL, route, self.table)) is not None:
-            return self.refuse_if_current(request, stream, error, failure)
-        if request.inbox_length and not self.inbox_checked:
-            self.wait_detail = goes_through_nats(request, self.routing.lanes.lane_of(route, request.partition))
-            return ACK_INBOX_UNCHECKED
+            return self.refuse_if_current(request, stream, error)
+        if request.inbox_length and not self.passed & ACK_INBOX_CHECK:
+            lane = self.routing.lanes.lane_of(route, request.partition)
+            return self.stop(AckInboxUnchecked(goes_through_nats(request, lane)))
         if self.upstream.is_open:
-            return self.publish_valid(request, stream, failure)
+            return self.publish_valid(request, stream)
         if self.upstream.closed_reason is None:
             return self.refuse(request, NO_NATS)
         return self.refuse(request, encode_error(ERROR_INTERNAL, b"PUBLISH_AGAIN", self.upstream.closed_reason))
 
-    cdef int publish_valid(self, DecodedRequest* request, CallStream stream, tuple failure) except -1:
+    cdef int publish_valid(self, DecodedRequest* request, CallStream stream) except -1:
         cdef StreamRoute route = stream.route
         cdef PublishLane lane = self.routing.lanes.lane_of(route, request.partition)
         cdef bint is_awaited = not self.silent and request.policy != POLICY_NONE
@@ -280,29 +283,27 @@ cdef class PublishCall(InlineRequestHandler):
             return self.refuse_for_good(request, stream, invalid_request(INVALID_PLAIN_HEADER))
         size = max(layout.size, <size_t> layout.plain_size)
         if size > self.upstream.max_message:
-            if not self.limit_checked:
-                return PAYLOAD_LIMIT
+            if not self.passed & PAYLOAD_LIMIT_CHECK:
+                return self.stop(PayloadLimitUnchecked())
             return self.refuse_for_good(request, stream, too_large_for_nats(size, self.upstream.max_message))
         if self.responses.failures is not None:
             if (error := self.responses.earlier_failure(route.name, request.partition)) is not None:
                 return self.refuse(request, error)
         # A unary call delays no other message, and its caller may not wait for a later error.
         if route.flags_of(request.partition) & ROUTE_WAITING and (is_unary(self.kind) or via_nats):
-            return self.wait_or_fail(request, PARTITION_NOT_READY, failure)
+            return self.stop_or_fail(request, PartitionNotReady(), is_placed=True)
         if not self.routing.lanes.shares.admits(lane.share_for(is_awaited, request.policy), self.skips_windows):
-            self.wait_detail = lane, lane.share_for(is_awaited, request.policy), self.request_cost
-            return self.wait_or_fail(request, WINDOW_FULL, failure)
-        if via_nats and not self.lane_awaited:
-            self.wait_detail = self.overtaken_parts(lane)
-            if self.wait_detail:
-                return LANE_NOT_EMPTY
+            full = WindowFull(lane, lane.share_for(is_awaited, request.policy), self.request_cost)
+            return self.stop_or_fail(request, full, is_placed=True)
+        if via_nats and not self.passed & LANE_CHECK and (overtaken := self.overtaken_parts(lane)):
+            return self.stop(LaneNotEmpty(overtaken))
         if self.meter is not None and not self.meter.charge(
             route.quota_owner, request.size, max(request.append.events, 1u),
         ):
-            return QUOTA_EXCEEDED
+            return self.stop(QuotaExceeded(self.meter))
         if self.counter is not None:
             self.counter.add(route.stream_id, max(request.append.events, 1u), request.size)
-        self.lane_awaited = False
+        self.passed &= ~LANE_CHECK
         self.sent = route
         if not is_awaited and self.responses.batch is not None:
             self.responses.batch.unanswered -= 1
@@ -311,7 +312,7 @@ cdef class PublishCall(InlineRequestHandler):
             self.nats.send(request, lane, &layout, is_awaited)
         else:
             self.routing.send(request, lane, &layout, is_awaited)
-        return NO_WAIT
+        return False
 
     cdef list overtaken_parts(self, PublishLane lane):
         """Return the parts that a message has to wait for before it goes through NATS."""
@@ -321,23 +322,25 @@ cdef class PublishCall(InlineRequestHandler):
                 parts.append((<PublishLane> twin).last_unordered_part(self.responses))
         return [part for part in parts if part is not None]
 
-    cdef int wait_or_fail(self, DecodedRequest* request, PublishWaitReason reason, tuple failure) except -1:
-        """Return `reason`, unless the request has already waited for its partition in vain."""
-        if self.responses.batch is not None:
-            failure = self.responses.batch.failures.get(request.partition)
-        if failure is None:
-            return reason
-        is_placed = reason not in (METADATA_UNCONFIRMED, PRODUCER_UNPLACED)
-        return self.refuse(request, error_of_failure(failure), is_placed)
+    cdef int stop(self, PublishWait wait) except -1:
+        self.wait = wait
+        return True
 
-    cdef int refuse_if_current(self, DecodedRequest* request, CallStream stream, bytes error, tuple failure) except -1:
+    cdef tuple failure_of(self, const DecodedRequest* request):
+        """Return the error with which waiting has failed for a request, or in a batch for its partition, or None."""
+        return self.failure if self.responses.batch is None else self.responses.batch.failures.get(request.partition)
+
+    cdef int stop_or_fail(self, DecodedRequest* request, PublishWait wait, bint is_placed) except -1:
+        """Stop the call, unless the request has already waited in vain. `is_placed` is as for `refuse`."""
+        cdef tuple failure = self.failure_of(request)
+        return self.stop(wait) if failure is None else self.refuse(request, error_of_failure(failure), is_placed)
+
+    cdef int refuse_if_current(self, DecodedRequest* request, CallStream stream, bytes error) except -1:
         """Refuse a request for good, after making sure that the metadata is not outdated."""
-        if self.table.may_be_stale and not self.metadata_checked:
-            if self.responses.batch is not None:
-                failure = self.responses.batch.failures.get(request.partition)
+        if self.table.may_be_stale and not self.passed & METADATA_CHECK:
             # Few invalid requests depend on the metadata, and the others must not stop a call without a controller.
-            if failure is None or decode_error(error)[1] != b"BAD_REQUEST":
-                return self.wait_or_fail(request, METADATA_UNCONFIRMED, failure)
+            if self.failure_of(request) is None or decode_error(error)[1] != b"BAD_REQUEST":
+                return self.stop_or_fail(request, MetadataUnconfirmed(), is_placed=False)
         return self.refuse(request, error) if stream is None else self.refuse_for_good(request, stream, error)
 
     cdef int refuse(self, DecodedRequest* request, bytes error, bint is_placed=True) except -1:
@@ -345,7 +348,7 @@ cdef class PublishCall(InlineRequestHandler):
         if self.meter is not None:
             self.meter.paid = 0
         self.responses.refuse(request, error, is_placed)
-        return NO_WAIT
+        return False
 
     cdef int refuse_for_good(self, DecodedRequest* request, CallStream stream, bytes error) except -1:
         """Refuse a message, without leaving a gap in its producer's numbers that would fail the next ones."""

@@ -55,8 +55,8 @@ cdef class QuotaMeter:
     """The quota state of one publish call, which charges each message to the quotas of its client and its stream.
 
     If a quota is exhausted, `due` holds that quota, the owner and the amount. The call's task then queues for the
-    bucket, takes the amount, and calls `mark_paid`. The rest of the batch may then use up to `slice` more tokens
-    without queueing, so that the task is not woken for each message.
+    bucket, takes the amount, and resumes the call (`QuotaExceeded`). The rest of the batch may then use up to `slice`
+    more tokens without queueing, so that the task is not woken for each message.
     """
 
     def __init__(self, tuple quotas not None, str client not None, clock):
@@ -64,10 +64,6 @@ cdef class QuotaMeter:
         self.quotas = quotas
         self.client = client
         self.clock = clock
-
-    def mark_paid(self) -> None:
-        """Record that the amount in `due` has been charged."""
-        self.paid |= 1 << self.quotas.index(self.due[0])
 
     cdef bint charge(self, str stream, int64_t size, int64_t count) except -1:
         cdef TokenBucketQuotaBase quota

@@ -1,3 +1,5 @@
+ctypedef object CallOwner
+
 cdef int numbering_of(const DecodedRequest* request) noexcept
 
 
@@ -7,7 +9,7 @@ cdef class CallStream:
 
 
 cdef class CallResponses(PartOwner):
-    cdef public object owner
+    cdef readonly CallOwner owner
     cdef PublishCallKind kind
     cdef readonly bytes inbox
     cdef public Http2MessageStreamBase outlet

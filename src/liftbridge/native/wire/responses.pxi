@@ -1,6 +1,6 @@
 # The responses of a publish call, which are made from the results of its parts and from acks on NATS.
 #
-# A call that has to end goes on serving its other partitions for a moment (`CallWakeups.end_soon`).
+# A call that has to end goes on serving its other partitions for a moment (`TaskCall.end_soon`).
 #
 # Invariants:
 # - Each request gets exactly one response, unless the call ends with `end_cause`.
@@ -32,7 +32,7 @@ cdef class CallResponses(PartOwner):
     Otherwise `owner.answered` is called.
     """
 
-    def __init__(self, owner, PublishCallKind kind, bytes inbox):
+    def __init__(self, CallOwner owner, PublishCallKind kind, bytes inbox):
         self.owner = owner
         self.kind = kind
         self.inbox = inbox

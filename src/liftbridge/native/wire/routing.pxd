@@ -2,8 +2,10 @@ cdef class CallRouting:
     cdef CallResponses responses
     cdef LaneTable lanes
     cdef list filled  # the lanes with a part that is being filled
-    cdef dict earlier_numbers  # see `PublishCall.place_producer`
+    cdef dict earlier_numbers  # see `ProducerUnplaced.resume`
 
+    # `producer` has the id of a stream, its partition count, and the id of the producer.
+    cdef int place_producer(self, tuple producer, list next_numbers) except -1
     # Choose the partition of a message with a number per stream. Returns False if its producer is not placed yet.
     cdef bint place_numbered(self, DecodedRequest* request, StreamRoute route) except -1
     cdef int measure(

@@ -9,6 +9,7 @@
 cdef enum:
     FULL_PART_BYTES = 131072
     DEFAULT_UNACKED = 10000  # as in api.proto
+    MAX_PLACED_PRODUCERS = 1024  # that one call remembers
 
 
 cdef inline uint64_t mix_bits(uint64_t value) noexcept:
@@ -55,6 +56,12 @@ cdef class CallRouting:
         self.responses = responses
         self.lanes = lanes
         self.filled = []
+
+    cdef int place_producer(self, tuple producer, list next_numbers) except -1:
+        if self.earlier_numbers is None or len(self.earlier_numbers) >= MAX_PLACED_PRODUCERS:
+            self.earlier_numbers = {}
+        self.earlier_numbers[producer] = next_numbers
+        return 0
 
     cdef bint place_numbered(self, DecodedRequest* request, StreamRoute route) except -1:
         cdef ProducerNumber* numbered = &request.numbered

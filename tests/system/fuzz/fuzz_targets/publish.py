@@ -16,8 +16,9 @@ from fuzz_targets.strict_protobuf import parse
 from liftbridge.client._publish.partitioners import partition_of_key
 from liftbridge.native._wire import (
     AckRouter,
+    PartitionNotReady,
+    PayloadLimitUnchecked,
     PermittedRoutes,
-    PublishWaitReason,
     ReadCycle,
     RouteTable,
     SendBuffer,
@@ -126,10 +127,11 @@ def feed(call, wire: bytes, cuts: bytes) -> bool:
         try:
             while at < end:
                 at += call.feed(memoryview(arrived)[at:end])
-                if call.wait_reason is PublishWaitReason.PARTITION_NOT_READY:
-                    assert at < end and call.blocked[:2] == ("closed", 1)
-                    at += call.feed(memoryview(arrived)[at:end], ("INTERNAL", "waited in vain"))
-                call.limit_checked = call.wait_reason is PublishWaitReason.PAYLOAD_LIMIT
+                if isinstance(call.wait, PartitionNotReady):
+                    assert at < end and (call.wait.stream, call.wait.partition) == ("closed", 1)
+                    call.wait.fail("INTERNAL", "waited in vain")
+                elif isinstance(call.wait, PayloadLimitUnchecked):
+                    call.wait.resume()
         except ValueError:
             return True
         arrived = arrived[end:]

@@ -15,7 +15,7 @@ Tests: tests/system/server/test_server_publish.py.
 from __future__ import annotations
 
 import secrets
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING
 
 from liftbridge.broker.partitions.nats.direct_paths import DirectPublishRegistry
 from liftbridge.broker.partitions.nats.interest import InterestWatcher
@@ -30,9 +30,9 @@ from liftbridge.native._wire import (
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.traces import SubjectTracer
 from liftbridge.net.sockets import ReadCycle
-from liftbridge.protocol.reasons import Reason
 
-Owner = TypeVar("Owner")
+if TYPE_CHECKING:
+    from liftbridge.native._wire import CallOwner
 
 
 class NatsPublisher:
@@ -93,17 +93,15 @@ class NatsPublisher:
             self.paths.refuse_subject(subject, text)
             self.router.refuse_subject(subject.encode(), text)
 
-    def open(self, owner: Owner, kind: PublishCallKind) -> PublishCall[Owner]:
+    def open(self, owner: CallOwner | None, kind: PublishCallKind) -> PublishCall:
         """Return a publish call with its own ack inbox. The caller must release it with `router.close`."""
         return self.router.open(owner, self.routes, self.connection.writer, kind)
 
-    async def feed(
-        self, call: PublishCall[Any], frames: memoryview, failure: tuple[Reason, str] | None
-    ) -> int:
+    async def feed(self, call: PublishCall, frames: memoryview) -> int:
         """Wait for space in the send buffer, then call `PublishCall.feed`."""
         await self.connection.wait_room()
         with self._read_cycle:
-            return call.feed(frames, failure)
+            return call.feed(frames)
 
     async def published(self) -> None:
         """Wait until NATS has all messages that this server has published so far.
