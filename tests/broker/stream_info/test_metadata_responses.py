@@ -73,7 +73,8 @@ class World:
 
     def expected(self, streams=(), groups=()) -> api_pb2.FetchMetadataResponse:
         """The answer made of the state alone, message by message."""
-        state, response = self.state, api_pb2.FetchMetadataResponse(forwardsCalls=True)
+        state = self.state
+        response = api_pb2.FetchMetadataResponse(forwardsCalls=True, producerNumbers=True)
         for broker in (HERE, "there"):
             load = state.load(broker)
             host = "localhost" if broker == HERE else broker
