@@ -1,6 +1,8 @@
 # The part of the log core that `_wire.pyx` uses from C.
 from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 
+ctypedef object Lock  # _thread.LockType
+
 
 cdef class BatchBuilder:
     # The batch is built in one growing buffer: space for the header, followed by the records.
@@ -61,7 +63,7 @@ cdef class KeyTable:
 
 cdef class LogWriterBase:
     cdef readonly object _state  # a LogStateBase
-    cdef readonly object sync_lock
+    cdef readonly Lock sync_lock
     cdef public list unsynced
     cdef public bint used
     cdef public int64_t synced_offset

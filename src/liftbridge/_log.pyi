@@ -2,11 +2,14 @@
 
 import threading
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol, TypeVar, final, type_check_only
 
 from typing_extensions import Buffer
+
+_Writer = TypeVar("_Writer", bound=LogWriterBase)
 
 CRC32C_IMPLEMENTATION: Final[str]
 MAX_BATCH_BYTES: Final[int]
@@ -23,6 +26,78 @@ SEGMENT_HEADER_BYTES: Final[int]
 MAX_LOGS: Final[int]
 PARALLEL_SYNCS: Final[int]
 LATENCY_BOUNDS: Final[tuple[float, ...]]
+
+# -- the Python objects that Cython calls (`native/log/collaborators.pxi`)
+
+@type_check_only
+class Event(Protocol):
+    """`trio.Event`."""
+
+    def set(self) -> None: ...
+
+@type_check_only
+class LogOptions(Protocol):
+    """`LogOptions` in log/options.py."""
+
+    @property
+    def segment_bytes(self) -> int: ...
+    @property
+    def limited_segment_bytes(self) -> int: ...
+    @property
+    def segment_messages(self) -> float: ...
+    @property
+    def segment_max_age_ns(self) -> int: ...
+
+@type_check_only
+class ReadCycle(Protocol):
+    """`ReadCycle` in native/wire/read_cycle.pxi."""
+
+    def later(self, call: Callable[[], object]) -> bool: ...
+
+@type_check_only
+class SavedProducers(Protocol):
+    """`SavedProducers` in log/saved_producers.py."""
+
+    @property
+    def end(self) -> int: ...
+    @property
+    def complete_since(self) -> int: ...
+    @property
+    def removed_end(self) -> int: ...
+    @property
+    def removed_until(self) -> int: ...
+    @property
+    def table(self) -> bytes: ...
+
+@type_check_only
+class SegmentSnapshot(Protocol):
+    """`SegmentSnapshot` in log/state.py."""
+
+    @property
+    def start(self) -> int: ...
+    @property
+    def active(self) -> LogSegment: ...
+
+@type_check_only
+class SocketPoller(Protocol):
+    """`SocketPoller` in net/poller.py."""
+
+    syncing: bool
+
+@type_check_only
+class SyncProgress(Protocol):
+    """`SyncProgress` in util/sync_progress.py."""
+
+    advanced_at: float
+
+@type_check_only
+class WriteAheadLog(Protocol):
+    """`WriteAheadLog` in log/write_ahead.py."""
+
+    def open_ring(self) -> WriteAheadRing | None: ...
+    def record_failure(self, error: Exception, /) -> None: ...
+
+# -- the extension
 
 class ClockSkewPeriodTable:
     def __init__(self, errors: Sequence[tuple[int, int, int]] = ()) -> None: ...
@@ -41,6 +116,7 @@ class CorruptBatchError(LogError):
         self, path: Path, position: int, reason: str, first_offset: int = -1, next_offset: int = -1
     ) -> None: ...
 
+@final
 class BatchCodec:
     encrypted: Final[bool]
     encodes: Final[bool]
@@ -66,10 +142,10 @@ class BatchBuilder:
         *,
         value: Buffer | None,
         timestamp: int,
-        subject: Buffer = b"",
-        reply: Buffer = b"",
+        subject: Buffer = ...,
+        reply: Buffer = ...,
         key: Buffer | None = None,
-        headers: Buffer = b"",
+        headers: Buffer = ...,
         expiry: int = 0,
         producer: int = 0,
         number: int = 0,
@@ -122,7 +198,7 @@ class DeduplicationState:
     def record_removed(self, end: int, until: int) -> None: ...
     def limit_removal_time(self, offset: int, timestamp: int) -> None: ...
     def save_producers(self) -> tuple[int, int, int, bytes]: ...
-    def load_producers(self, saved: tuple[int, int, int, int, int, bytes], since: int) -> None: ...
+    def load_producers(self, saved: SavedProducers, since: int) -> None: ...
     def take_producers(self, other: DeduplicationState) -> None: ...
     def configure(self, window: int, max_bytes: int) -> None: ...
     def truncate(self, offset: int) -> None: ...
@@ -364,14 +440,17 @@ class LogStateBase:
     failed: Exception | None
     read_only: OSError | None
     closed: bool
-    segments: Any
-    options: Any
+    deduplication: DeduplicationState
+    erased: tuple[int, ...]
+    erased_keys: ErasedKeys
+    segments: SegmentSnapshot
+    options: LogOptions
     def is_full(self, size: int, timestamp: int) -> bool: ...
 
 class LogWriterBase:
-    _state: Any
+    _state: LogStateBase
     sync_lock: Final[threading.Lock]
-    unsynced: list[Any]
+    unsynced: Sequence[object]
     unsynced_bytes: Final[int]
     used: bool
     synced_offset: int
@@ -387,12 +466,22 @@ class LogWriterBase:
     def end_sync(self, error: int) -> int: ...
     def _advance_synced(self, offset: int, written_bytes: int, end: int) -> int: ...
     def _release_entries(self) -> int: ...
+    @abstractmethod
+    def _make_room(self) -> None: ...
+    @abstractmethod
+    def _appendable(self) -> LogSegment: ...
+    @abstractmethod
+    def _roll_full(self, now: int) -> LogSegment: ...
+    @abstractmethod
+    def _check_failed_write(self, active: LogSegment, error: OSError) -> None: ...
+    @abstractmethod
+    def _fail(self, error: OSError) -> None: ...
 
 WRITE_AHEAD_PAGE: Final[int]
 WRITE_AHEAD_FRAMES: Final[int]
 
 def stored_frame_size(length: int) -> int: ...
-
+@final
 class WriteAheadRing:
     fd: Final[int]
     pending: Final[dict[Any, int]]
@@ -403,10 +492,11 @@ class WriteAheadRing:
     def __init__(self, fd: int, file_id: bytes, capacity: int) -> None: ...
     def close(self) -> None: ...
     def take_overdue(self) -> list[Any]: ...
-    def begin_frame(self, logs: list[Any]) -> list[Any]: ...
-    def end_frame(self, logs: list[Any], error: int) -> list[int | None]: ...
+    def begin_frame(self, logs: list[_Writer]) -> list[_Writer]: ...
+    def end_frame(self, logs: list[_Writer], error: int) -> list[int | None]: ...
 
 class LogBase:
+    writer: LogWriterBase
     def __init__(self, state: LogStateBase, writer: LogWriterBase) -> None: ...
     @property
     def start_offset(self) -> int: ...
@@ -418,6 +508,8 @@ class LogBase:
     def last_epoch(self) -> int: ...
 
 class LogReaderBase:
+    @property
+    def start_offset(self) -> int: ...
     def __init__(self, state: LogStateBase, writer: LogWriterBase) -> None: ...
     def read_frames(
         self,
@@ -431,9 +523,17 @@ class LogReaderBase:
     def read_batches(
         self, offset: int, epoch: int, max_bytes: int = ..., nowait: bool = False
     ) -> tuple[bytes, list[tuple[int, int, int, int]]]: ...
+    @abstractmethod
     def _read_frames(
-        self, offset: int, limit: int, framing: Any, max_bytes: int, nowait: bool, only: RecordFilter | None
+        self,
+        offset: int,
+        limit: int,
+        framing: bytes | int,
+        max_bytes: int,
+        nowait: bool,
+        only: RecordFilter | None,
     ) -> tuple[bytes, int]: ...
+    @abstractmethod
     def _read_batches(
         self, offset: int, epoch: int, max_bytes: int, nowait: bool
     ) -> tuple[bytes, list[tuple[int, int, int, int]]]: ...
@@ -443,27 +543,36 @@ class GroupCommitFlusherBase:
     seconds: Final[float]
     _due: Final[dict[Any, float]]
     _flush_began: Final[float]
+    _poller: SocketPoller | None
+    _flush_done: Event | None
     _thread: SyncThread | None
     _serving: bool
     _running: int
     _files_taken: int
     _flush_ended: Final[float]
     _flush_seconds: Final[float]
-    def __init__(self, read_cycle: object, progress: object, write_ahead: object) -> None: ...
+    def __init__(
+        self, read_cycle: ReadCycle, progress: SyncProgress, write_ahead: WriteAheadLog | None
+    ) -> None: ...
     def request(
         self,
         log: LogWriterBase,
         done: Callable[[int], None],
         failed: Callable[[Exception], None],
         *,
-        delay: float = 0,
+        delay: float = 0.0,
     ) -> None: ...
     def _due_now(self) -> list[Any]: ...
-    def _begin(self, logs: list[Any]) -> None: ...
+    def _begin(self, logs: list[_Writer]) -> None: ...
     def _end_in_thread(self) -> bool: ...
-    def _end_share(self, taken: dict[Any, Any], results: list[int | Exception | None]) -> None: ...
+    def _end_share(self, taken: Mapping[_Writer, object], results: list[int | Exception | None]) -> None: ...
+    @abstractmethod
     def _now(self) -> float: ...
+    @abstractmethod
     def _wake_task(self) -> None: ...
+    @abstractmethod
     def _begin_in_workers(self, logs: list[Any]) -> None: ...
+    @abstractmethod
     def _begin_frame_in_worker(self, ring: WriteAheadRing, logs: list[Any]) -> None: ...
+    @abstractmethod
     def _record_unexpected_error(self, error: BaseException | None) -> None: ...

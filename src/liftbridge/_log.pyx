@@ -38,12 +38,12 @@ import os
 import threading
 import time
 from bisect import bisect_left
-from importlib import import_module
 from itertools import islice
 from struct import Struct
 
 include "native/shared/filter_rules.pxi"
 include "native/log/declarations.pxi"
+include "native/log/collaborators.pxi"
 
 crc32c_init()
 
@@ -471,7 +471,7 @@ cdef class LogSegment:
     @property
     def size(self):
         """The size of the file in bytes, including any bytes after the valid data. Raises OSError."""
-        return os.fstat(self.fd).st_size
+        return (<FileStatus> os.fstat(self.fd)).st_size
 
     def index_bytes(self):
         """Return the index as bytes, for `restore_segment`."""

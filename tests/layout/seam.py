@@ -11,7 +11,7 @@ Each attribute that Cython looks up at run time must belong to one of these:
 | object | declared as | the attribute must be in |
 |---|---|---|
 | a collaborator | `ctypedef object Role` | `class Role(Protocol)` in the stub |
-| an object of a library | `ctypedef object Deque  # collections.deque` | the class that the comment names |
+| any other known class | `ctypedef object Deque  # collections.deque` | the class that the comment names |
 | an extension type | `cdef class` | that class |
 | a builtin type, or an import | `list`, `import os` | that type or module |
 | a Python class of the extension, or its `self` | `class` | that class in the stub |
@@ -29,6 +29,7 @@ from __future__ import annotations
 
 import ast
 import builtins
+import functools
 import inspect
 import linecache
 import pkgutil
@@ -360,12 +361,31 @@ def compare_definitions(definitions: Definitions, stub: Stub) -> Iterator[str]:
                 yield f"{place(field)}: {owner}.{field.name} needs the type {field.type} in the stub"
 
 
+def named_class(cython_type: object) -> str | None:
+    """Return the dotted name in the comment of a `ctypedef object`, if it has one."""
+    if not declared_name(cython_type):
+        return None
+    source, line, _ = cython_type.entry.pos
+    comment = re.search(r"# (\w+(?:\.\w+)+)$", linecache.getline(source.filename, line).rstrip())
+    return comment and comment[1]
+
+
 def admits_only(annotation: ast.AST | None, cython_type: object, stub: Stub) -> bool:
     """Return whether an annotation makes mypy check that a value has a type that Cython only declares."""
-    name = declared_name(cython_type)
-    if name in stub.protocols:
+    if (name := declared_name(cython_type)) in stub.protocols:
         return mentions(annotation, name)
+    if (path := named_class(cython_type) or "").startswith("liftbridge."):
+        return mentions(annotation, path.rpartition(".")[2])
     return name is None or annotation is None or ast.unparse(annotation) != "object"
+
+
+@functools.cache
+def method_in_extension(path: str, name: str) -> Member | None:
+    """Return the declaration of a method if `path` is the dotted name of a class of an extension."""
+    module, _, owner = path.rpartition(".")
+    if module not in EXTENSIONS.values():
+        return None
+    return Stub(SOURCE.joinpath(*module.split(".")).with_suffix(".pyi")).find(owner, name)
 
 
 # -- what the Cython sources use
@@ -401,9 +421,7 @@ class UseChecker(TreeVisitor):
         if is_lookup(function):
             self._check_arguments(node, function)
         elif function.type.is_cfunction and getattr(node, "args", None):
-            # Unlike the call, the type of a method lists `self`.
-            parameters = function.type.args[1 if getattr(node, "self", None) else 0 :]
-            for parameter, value in zip(parameters, node.args, strict=False):
+            for parameter, value in zip(function.type.args, node.args, strict=False):
                 self._check_assignment(parameter.type, value)
         self.visitchildren(node)
 
@@ -450,9 +468,9 @@ class UseChecker(TreeVisitor):
     def _import_path(self, value) -> str | None:
         """Return the dotted name of a module or class that has the attributes of a value, if one is known."""
         if declared_name(value.type):
-            source, line, _ = value.type.entry.pos
-            comment = re.search(r"# (\w+(?:\.\w+)+)$", linecache.getline(source.filename, line).rstrip())
-            return comment and comment[1]
+            return named_class(value.type)
+        if value.is_name and (value.entry.is_builtin or value.entry.scope.is_builtin_scope):
+            return f"builtins.{value.name}"
         if value.type.is_builtin_type:
             name = value.type.name.partition("[")[0]
             return f"builtins.{name}" if hasattr(builtins, name) else None
@@ -463,26 +481,26 @@ class UseChecker(TreeVisitor):
             outer = self._import_path(value.obj)
             is_import = outer and inspect.ismodule(found := pkgutil.resolve_name(outer))
             return f"{outer}.{value.attribute}" if is_import and hasattr(found, value.attribute) else None
-        if value.is_name and (value.entry.is_builtin or value.entry.scope.is_builtin_scope):
-            return f"builtins.{value.name}"
         return self._definitions.imports.get(value.name) if value.is_name else None
 
     def _extension_has(self, cython_type, name) -> bool:
         defined = self._definitions.functions.keys() | self._definitions.properties
         return any((owner, name) in defined for owner in lineage(cython_type))
 
+    def _signature_of(self, method) -> inspect.Signature | None:
+        """Return the signature of a method that is looked up at run time, unless it belongs to a library."""
+        name = method.attribute
+        if (owner := self._class_in_stub(method.obj)) is not None:
+            member = self._stub.find(owner, name)
+        elif method.obj.type.is_extension_type and method.obj.type.name in self._definitions.classes:
+            functions = (self._definitions.functions.get((each, name)) for each in lineage(method.obj.type))
+            return next(map(source_signature, filter(None, functions)), None)
+        else:
+            member = method_in_extension(self._import_path(method.obj) or "", name)
+        return stub_signature(member) if member and is_method(member) else None
+
     def _check_arguments(self, call, function) -> None:
-        expected = None
-        if (owner := self._class_in_stub(function.obj)) is not None:
-            member = self._stub.find(owner, function.attribute)
-            expected = stub_signature(member) if member and is_method(member) else None
-        elif function.obj.type.is_extension_type:
-            methods = (
-                self._definitions.functions.get((each, function.attribute))
-                for each in lineage(function.obj.type)
-            )
-            expected = next((source_signature(method) for method in methods if method), None)
-        if expected is None or (arguments := arguments_of(call)) is None:
+        if (expected := self._signature_of(function)) is None or (arguments := arguments_of(call)) is None:
             return
         count, keywords = arguments
         try:
@@ -493,20 +511,19 @@ class UseChecker(TreeVisitor):
     def _check_assignment(self, target_type, value) -> None:
         """Report a value that becomes a collaborator although mypy has not compared it with the Protocol."""
         target = declared_name(target_type)
-        if target not in self._stub.protocols or not is_written(value):
+        if target is None or not is_written(value):
             return
         value = unwrapped(value)
         lookup = unwrapped(value.function) if isinstance(value, ExprNodes.CallNode) else value
         if is_lookup(lookup) and (owner := self._class_in_stub(lookup.obj)) is not None:
             member = self._stub.find(owner, lookup.attribute)
-            if member is not None and not mentions(value_type(member), target):
+            if member is not None and not admits_only(value_type(member), target_type, self._stub):
                 self._report(
                     value, f"{owner}.{lookup.attribute} needs the type {target} in {self._stub.name}"
                 )
-        elif (value.is_name or value.is_attribute) and target not in self._types_of(
-            declared_name(value.type)
-        ):
-            self._report(value, f"a value of the type `{value.type}` is used as {target} without a cast")
+        elif target in self._stub.protocols and (value.is_name or value.is_attribute):
+            if target not in self._types_of(declared_name(value.type)):
+                self._report(value, f"a value of the type `{value.type}` is used as {target} without a cast")
 
     def _types_of(self, name) -> list[str]:
         bases = self._stub.bases(name) if name in self._stub.classes else []

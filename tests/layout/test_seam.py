@@ -3,7 +3,7 @@
 import pytest
 from seam import EXTENSIONS, check, check_sources
 
-CHECKED = [name for name in EXTENSIONS if name not in ("_log", "_replication", "_wire")]
+CHECKED = [name for name in EXTENSIONS if name != "_wire"]
 
 SOURCE = """\
 import collections

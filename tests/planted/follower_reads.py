@@ -23,7 +23,7 @@ FOLLOWER_READS = (
                 "        limit = replica_log.high_watermark + 1\n",
                 "        limit = replica_log.high_watermark + 1\n"
                 "        if PLANTED and not leads:\n"
-                "            limit = replica_log._log.next_offset\n",
+                "            limit = (<object> replica_log).log.next_offset\n",
             )
         ],
     ),

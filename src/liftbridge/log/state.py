@@ -78,6 +78,8 @@ class SegmentSnapshot:
 class LogState(LogStateBase):
     """The state shared by the writer, the reader and the maintenance of one log.
 
+    The base class (`native/log/append.pxi`) has the attributes that each append and read needs.
+
     Attributes:
         attributes: the bitwise OR of the batch attributes in all sealed segments, including removed ones.
         deduplication: the ids and sequence numbers of recent messages, for deduplication.
@@ -97,10 +99,7 @@ class LogState(LogStateBase):
         "attributes",
         "codecs",
         "compacted_end",
-        "deduplication",
         "directory",
-        "erased",
-        "erased_keys",
         "partition",
         "promise",
         "replacements",
@@ -136,7 +135,7 @@ class LogState(LogStateBase):
             self.attributes |= segment.summary.attributes
         self.deduplication = DeduplicationState()
         self.deduplication.configure(options.dedup_window_ns, options.dedup_max_bytes)
-        self.erased: tuple[int, ...] = ()
+        self.erased = ()
         self.erased_keys = _NO_KEYS
         self.compacted_end = 0
         self.replacements = 0

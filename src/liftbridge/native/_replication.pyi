@@ -1,17 +1,261 @@
 """Types of the C core of replication. The files in `replication/` document the functions."""
 
 import uuid
+from abc import abstractmethod
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias, final, type_check_only
 
-from liftbridge._log import FilterIndex, RecordFilter
+from liftbridge._log import (
+    DeduplicationState,
+    FilterIndex,
+    LogBase,
+    LogReaderBase,
+    LogWriterBase,
+    ReceivedBatches,
+    RecordFilter,
+)
+from liftbridge.native._wire import ReadCycle, TrafficMeter
 
 NEVER: Final[float]
 REPORT_OFFSETS: Final[int]
 
+# -- the Python objects that Cython calls (`replication/collaborators.pxi`)
+
+@type_check_only
+class IsrTracker(Protocol):
+    """`IsrTracker` in core/replication/isr.py."""
+
+    @property
+    def committed(self) -> Collection[str]: ...
+    @property
+    def maximal(self) -> Iterable[str]: ...
+    @property
+    def successors(self) -> Iterable[str]: ...
+
+@type_check_only
+class LeaderMessage(Protocol):
+    """A `ReplicationDataMessage`, or one of the responses to a fetch position below."""
+
+    @property
+    def leader_epoch(self) -> int: ...
+    @property
+    def session(self) -> int: ...
+
+@type_check_only
+class Lease(Protocol):
+    """`PartitionLeaderLease` in core/replication/lease.py."""
+
+    @property
+    def until(self) -> float: ...
+    def is_valid(self, now: float, followed_at: Iterable[float]) -> bool: ...
+
+@type_check_only
+class LogOffsets(Protocol):
+    """`Log` in log/log.py, or the simulator's log."""
+
+    @property
+    def start_offset(self) -> int: ...
+    @property
+    def next_offset(self) -> int: ...
+    @property
+    def synced_offset(self) -> int: ...
+    @property
+    def last_epoch(self) -> int: ...
+
+@type_check_only
+class CatchUpWindow(Protocol):
+    """`CatchUpWindow` in broker/replication/fill_rate.py."""
+
+    @property
+    def size(self) -> int: ...
+    def confirm(self, key: _Key, next_offset: int) -> None: ...
+    def forget(self, key: _Key) -> None: ...
+
+@type_check_only
+class FetchReceiver(Protocol):
+    """`BatchSender` in broker/replication/followers.py."""
+
+    def on_fetch(self, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
+    def on_forgotten(self, partition: LinkedPartition) -> None: ...
+    def on_room(self) -> None: ...
+
+@type_check_only
+class FetcherOwner(Protocol):
+    """`PartitionReplicator` in broker/replication/replicator.py."""
+
+    other_appends: int
+
+@type_check_only
+class FollowedReplica(Protocol):
+    """`ReplicaLog` in broker/partitions/replica/replica_log.py, on a follower."""
+
+    @property
+    def log(self) -> FollowerLog: ...
+    @property
+    def acks_need_sync(self) -> bool: ...
+    def advance(self, high_watermark: int) -> object: ...
+    def request_sync(self, log: LogBase) -> None: ...
+    def notify_cleaner(self) -> None: ...
+    def contain(self, task: str, error: Exception) -> None: ...
+
+@type_check_only
+class FollowerListener(Protocol):
+    """`NatsIntake` in broker/partitions/replica/nats_intake.py."""
+
+    @property
+    def standby(self) -> object: ...
+    def appended(self, received: ReceivedBatches, count: int) -> None: ...
+    def committed(self) -> None: ...
+
+@type_check_only
+class FollowerLog(Protocol):
+    """`Log` in log/log.py."""
+
+    @property
+    def writer(self) -> LogWriterBase: ...
+    @property
+    def deduplication(self) -> DeduplicationState: ...
+
+@type_check_only
+class LeaderRole(Protocol):
+    """`LeaderRole` in broker/partitions/replica/leader_role.py."""
+
+    @property
+    def acks_wait(self) -> bool: ...
+    @property
+    def advanced(self) -> Callable[[], None]: ...
+
+@type_check_only
+class LedReplica(Protocol):
+    """`ReplicaLog` in broker/partitions/replica/replica_log.py, on the leader."""
+
+    @property
+    def role(self) -> LeaderRole: ...
+    @property
+    def high_watermark(self) -> int: ...
+    def contain(self, task: str, error: Exception) -> None: ...
+
+@type_check_only
+class MessageReceiver(Protocol):
+    """`ReplicaFetcher` in broker/replication/fetcher.py."""
+
+    def receive(self, message: LeaderMessage, payload: bytes) -> None: ...
+
+@type_check_only
+class ReadLog(Protocol):
+    """`ReplicaLog` in broker/partitions/replica/replica_log.py, for its readers."""
+
+    @property
+    def reader(self) -> LogReaderBase | None: ...
+    @property
+    def high_watermark(self) -> int: ...
+    @property
+    def sent(self) -> TrafficMeter: ...
+
+@type_check_only
+class ReaderOutlet(Protocol):
+    """A `NonblockingResponseSender` (net/rpc/request.py): the stream of a call, or a `PartitionFeed`."""
+
+    @property
+    def room(self) -> int: ...
+    def send_at_once(self, data: bytes) -> bool: ...
+
+@type_check_only
+class ReadReplica(Protocol):
+    """`PartitionReplica` in broker/partitions/replica/partition.py."""
+
+    @property
+    def replica_log(self) -> ReadLog: ...
+    @property
+    def metadata(self) -> PartitionRecord: ...
+    @property
+    def cut_off(self) -> object: ...
+    @property
+    def is_final(self) -> bool: ...
+    @property
+    def readable(self) -> bool: ...
+    @property
+    def serves_as_leader(self) -> bool: ...
+
+@type_check_only
+class PartitionRecord(Protocol):
+    """`PartitionRecord` in core/metadata/model.py."""
+
+    @property
+    def purged(self) -> int: ...
+
+@type_check_only
+class CallOutlet(Protocol):
+    """`Http2MessageStream` in net/rpc/message_stream.py."""
+
+    @property
+    def compressor(self) -> Compressor | None: ...
+    @property
+    def responding(self) -> bool: ...
+    def send_at_once(self, data: bytes) -> bool: ...
+
+@type_check_only
+class Compressor(Protocol):
+    """`MessageCompressor` in net/rpc/compression.py."""
+
+    def with_header(self, head: bytes, batch: bytes) -> bytes: ...
+
+@type_check_only
+class Event(Protocol):
+    """`trio.Event`."""
+
+    def set(self) -> None: ...
+
+@type_check_only
+class Member(Protocol):
+    """`Member` in protocol/group_member.py."""
+
+    @property
+    def lease_end(self) -> float: ...
+
+@type_check_only
+class OwnedPartition(Protocol):
+    """`OwnedPartition` in protocol/group_partitions.py."""
+
+    @property
+    def tenure(self) -> Enum: ...
+    @property
+    def position(self) -> Position: ...
+
+@type_check_only
+class Position(Protocol):
+    """`Position` in protocol/group_partitions.py."""
+
+    handled: int
+
+@type_check_only
+class Wakeup(Protocol):
+    """`Wakeup` in util/wakeup.py."""
+
+    @property
+    def is_set(self) -> bool: ...
+    def set(self) -> None: ...
+
+@type_check_only
+class WorkWindow(Protocol):
+    """`WorkWindow` in protocol/group_window.py."""
+
+    @property
+    def max_records(self) -> int: ...
+    @property
+    def max_batches(self) -> int: ...
+    @property
+    def batch_records(self) -> int: ...
+    def on_commit(
+        self, records: int, batches: int, seconds: float, *, has_more: bool, commits: int
+    ) -> None: ...
+
+# -- the extension
+
+@final
 @dataclass
 class FetchPosition:
     broker: str
@@ -24,12 +268,14 @@ class FetchPosition:
     log_start: int
     leader_time: float = ...
 
+@final
 @dataclass
 class FetchAcceptedResponse:
     leader_epoch: int
     session: int
     high_watermark: int
 
+@final
 @dataclass(frozen=True)
 class LogDivergedResponse:
     leader_epoch: int
@@ -37,6 +283,7 @@ class LogDivergedResponse:
     epoch: int
     end_offset: int
 
+@final
 @dataclass(frozen=True)
 class LogStartAheadResponse:
     leader_epoch: int
@@ -51,12 +298,14 @@ class FenceReason(Enum):
     OLD_SESSION = ...
     NOT_LEADING = ...
 
+@final
 @dataclass(frozen=True)
 class FetchFencedResponse:
     leader_epoch: int
     session: int
     reason: FenceReason
 
+@final
 @dataclass
 class BatchInfo:
     first: int
@@ -64,6 +313,7 @@ class BatchInfo:
     epoch: int
     size: int
 
+@final
 @dataclass
 class ReplicationDataMessage:
     leader_epoch: int
@@ -74,14 +324,16 @@ class ReplicationDataMessage:
     sent: float = ...
 
 _Answer: TypeAlias = FetchAcceptedResponse | LogDivergedResponse | LogStartAheadResponse | FetchFencedResponse
-_Turn: TypeAlias = tuple[Any, int]
+_Key: TypeAlias = tuple[uuid.UUID, int]
 
+@final
 class LinkedPartition:
-    key: Final[tuple[uuid.UUID, int]]
-    receiver: Any
+    key: Final[_Key]
+    fetch_session: Final[FetchSession | None]
     is_declared: Final[bool]
-    def __init__(self, key: tuple[uuid.UUID, int], receiver: object = None) -> None: ...
+    def __init__(self, key: _Key, receiver: MessageReceiver | None = None) -> None: ...
 
+@final
 class CreditScheduler:
     credit: Final[int]
     def offer(self, key: Hashable) -> int: ...
@@ -106,11 +358,13 @@ class FollowerProgress:
     def renewed(self, fetch: FetchPosition) -> bool: ...
     def followed(self, since: float, end: int, durable: bool) -> None: ...
 
+@final
 @dataclass
 class HighestAckableOffsets:
     leader: int = -1
     all: int = -1
 
+@final
 class AckLimitTracker:
     @property
     def leader(self) -> int: ...
@@ -128,6 +382,8 @@ class LeaderStateMachineBase:
     _handovers: int
     broker_epochs: Mapping[str, int]
     followers: dict[str, FollowerProgress]
+    isr: IsrTracker
+    _log: LogOffsets
     _replicas: tuple[str, ...]
     _durable: bool
     _acks: AckLimitTracker
@@ -137,14 +393,18 @@ class LeaderStateMachineBase:
         self, broker: str, session: int, batches: Iterable[BatchInfo] = (), now: float = ...
     ) -> ReplicationDataMessage | None: ...
     def commit(self) -> int: ...
-    def acks(self, lease: object, now: float) -> HighestAckableOffsets: ...
-    def has_lease(self, lease: object, now: float) -> bool: ...
+    def acks(self, lease: Lease, now: float) -> HighestAckableOffsets: ...
+    def has_lease(self, lease: Lease, now: float) -> bool: ...
     def _verified(self, broker: str) -> FollowerProgress | None: ...
     def _end(self) -> int: ...
+    @abstractmethod
     def _add_follower(self, broker: str) -> FollowerProgress: ...
+    @abstractmethod
     def _refusal(self, fetch: FetchPosition, progress: FollowerProgress) -> _Answer | None: ...
+    @abstractmethod
     def followed_at(self, brokers: Iterable[str]) -> list[float]: ...
 
+@final
 @dataclass
 class AppendBatchesAction:
     count: int
@@ -157,6 +417,7 @@ class FollowerStateMachineBase:
     epoch: int
     leader_start: int
     damaged: bool
+    _log: LogOffsets
     _broker: str
     _broker_epoch: int
     _high_watermark: int
@@ -165,15 +426,20 @@ class FollowerStateMachineBase:
     _session: int | None
     def changed_position(self) -> FetchPosition | None: ...
     def position(self) -> FetchPosition | None: ...
-    def receive(self, message: _Answer | ReplicationDataMessage) -> Any: ...
+    def receive(self, message: LeaderMessage) -> Any: ...
     def on_appended(self) -> int: ...
     def advance_high_watermark(self) -> None: ...
     def _report(self) -> FetchPosition: ...
+    @abstractmethod
     def _handle_fenced(self, message: FetchFencedResponse) -> object: ...
+    @abstractmethod
     def _handle_deposed_leader(self) -> object: ...
+    @abstractmethod
     def _handle_answer(self, message: Any) -> object: ...
+    @abstractmethod
     def _check_batch(self, batch: BatchInfo, end: int, epoch: int, *, may_repeat: bool) -> object: ...
 
+@final
 class LinkOutput:
     queue: Final[deque[bytes]]
     def __init__(
@@ -181,7 +447,7 @@ class LinkOutput:
         send_at_once: Callable[[bytes], bool],
         wake: Callable[[], None],
         lose: Callable[[str], None],
-        read_cycle: object,
+        read_cycle: ReadCycle,
         max_queued: float,
     ) -> None: ...
     def add_message(self, message: bytes) -> None: ...
@@ -195,21 +461,17 @@ class LinkToLeaderBase:
     def forget(self, partition: LinkedPartition) -> None: ...
     def return_credit(self) -> None: ...
 
-class _FetchReceiver(Protocol):
-    def on_fetch(self, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
-    def on_forgotten(self, partition: LinkedPartition) -> None: ...
-    def on_room(self) -> None: ...
-
 class LinkToFollowerBase:
     broker: Final[str]
-    receiver: _FetchReceiver
+    receiver: FetchReceiver
     turns: Final[CreditScheduler]
     followed_at: Final[float]
     sent_clock: Final[float]
     def __init__(self, output: LinkOutput, broker: str, window: int, quantum: int) -> None: ...
-    def send(self, partition: LinkedPartition, answer: _Answer) -> None: ...
+    def send(self, partition: LinkedPartition, answer: LeaderMessage) -> None: ...
     def send_clock(self, now: float) -> None: ...
 
+@final
 class FetchSession:
     followers: Final[Any]
     sender: Final[Any]
@@ -217,29 +479,40 @@ class FetchSession:
     number: Final[int]
 
 class LedPartitionRegistryBase:
-    lease: Any
-    read_cycle: Any
-    now: Callable[[], float]
+    now: Final[Callable[[], float]]
     appended_bytes: int
+    def __init__(self, lease: Lease, read_cycle: ReadCycle, now: Callable[[], float]) -> None: ...
+    @abstractmethod
     def check_isr(self, followers: Any) -> None: ...
 
 class BatchSenderBase:
     held_back: Final[dict[LinkedPartition, None]]
     task_sleeps: bool
-    def __init__(self, link: LinkToFollowerBase, led: LedPartitionRegistryBase) -> None: ...
+    def __init__(
+        self, link: LinkToFollowerBase, led: LedPartitionRegistryBase, window: CatchUpWindow
+    ) -> None: ...
     def on_fetch(self, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
     def on_room(self) -> None: ...
     def can_send(self) -> bool: ...
-    def send_ready(self, reads: dict[object, object]) -> _Turn | None: ...
+    def send_ready(self, reads: dict[object, object]) -> tuple[LinkedPartition, int] | None: ...
+    @abstractmethod
     def wake_task(self) -> None: ...
+    @abstractmethod
     def is_catch_up_due(self) -> bool: ...
+    @abstractmethod
     def on_first_fetch(self, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
+    @abstractmethod
     def on_forgotten(self, partition: LinkedPartition) -> None: ...
 
 class PartitionFollowerTrackerBase:
     _sessions: Final[dict[Any, FetchSession]]
     def __init__(
-        self, led: LedPartitionRegistryBase, partition: object, key: object, machine: LeaderStateMachineBase
+        self,
+        led: LedPartitionRegistryBase,
+        partition: LedReplica,
+        reader: LogReaderBase,
+        key: _Key,
+        machine: LeaderStateMachineBase,
     ) -> None: ...
     def offer(self) -> None: ...
     def has_more(self, session: FetchSession) -> bool: ...
@@ -249,23 +522,34 @@ class PartitionFollowerTrackerBase:
     def on_fetch(self, sender: BatchSenderBase, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
     def end_session(self, sender: BatchSenderBase) -> FetchSession | None: ...
     def _moved(self, before: int, now: float) -> None: ...
+    @abstractmethod
     def record_live_links(self) -> None: ...
 
 class ReplicaFetcherBase:
     link: LinkToLeaderBase | None
-    _linked: Any  # a LinkedPartition while there is a link
+    _linked: LinkedPartition | None
     _stopped: bool
     _asked_removals_end: int
     def __init__(
-        self, server: object, partition: object, listener: object, machine: FollowerStateMachineBase
+        self,
+        server: FetcherOwner,
+        partition: FollowedReplica,
+        listener: FollowerListener,
+        machine: FollowerStateMachineBase,
     ) -> None: ...
+    def receive(self, message: LeaderMessage, payload: bytes) -> None: ...
+    def _send(self, fetch: FetchPosition | None) -> None: ...
     def synced(self, offset: int) -> None: ...
+    @abstractmethod
     def _act(self, action: Any, message: Any) -> None: ...
+    @abstractmethod
     def _reject(self, reason: str) -> None: ...
+    @abstractmethod
     def _report_failed_append(self, error: Exception) -> None: ...
+    @abstractmethod
     def _copy_producers(self) -> None: ...
 
-def may_be_read(partition: object, replica: bool) -> bool: ...
+def may_be_read(partition: ReadReplica, replica: bool) -> bool: ...
 
 class FilteredScanBase:
     only: RecordFilter
@@ -274,14 +558,14 @@ class FilteredScanBase:
     _skipped: int
     _offset: int
     _timestamp: int
-    def record_read(self, offset: int, next_offset: int, size: int, sent: object) -> None: ...
+    def record_read(self, offset: int, next_offset: int, size: int, sent: TrafficMeter) -> None: ...
 
 class LiveReaderBase:
     number: Final[int]
     def __init__(
         self,
         readers: LiveReaderSetBase,
-        outlet: object,
+        outlet: ReaderOutlet,
         framing: bytes | int,
         scan: FilteredScanBase | None,
         *,
@@ -296,17 +580,23 @@ class LiveReaderSetBase:
     watchers: Final[dict[LiveReaderBase, Any]]
     index: FilterIndex | None
     wants_reports: bool
-    def __init__(self, partition: object, lease: object, now: Callable[[], float]) -> None: ...
+    def __init__(self, partition: ReadReplica, lease: Lease, now: Callable[[], float]) -> None: ...
     def add_sleeping(
         self, reader: LiveReaderBase, task: object, offset: int, end: int, is_watcher: bool
     ) -> None: ...
     def wake_all(self) -> None: ...
+    @abstractmethod
+    def wake(self, reader: Any, error: Exception | None = None) -> None: ...
+    @abstractmethod
+    def schedule_reports(self) -> None: ...
 
 class CommitWaitersBase:
     readers: LiveReaderSetBase | None
     def committed(self) -> None: ...
+    @abstractmethod
     def _wake_task(self, task: Any, result: Any) -> None: ...
 
+@final
 class BatchCutter:
     position: int
     count: int
@@ -314,14 +604,15 @@ class BatchCutter:
     last_offset: int
     def take(self, frames: bytes | memoryview, max_records: int, max_bytes: int) -> bytes: ...
 
+@final
 class UncommittedResponse:
     id: Final[int]
     records: Final[int]
     sent_at: Final[float]
     fields: Final[bytes]
-    progress: Final[dict[object, int]]
+    progress: Final[dict[Position, int]]
     start: int | None
-    committed: object
+    committed: Event | None
 
 class ResponseQueueBase:
     records: Final[int]
@@ -331,23 +622,30 @@ class ResponseQueueBase:
     _uncommitted: Final[deque[UncommittedResponse]]
     def __init__(
         self,
-        outlet: object,
-        member: object,
-        window: object,
+        outlet: CallOutlet,
+        member: Member,
+        window: WorkWindow,
         now: Callable[[], float],
-        advanced: object,
-        room: object,
+        advanced: Wakeup,
+        room: Wakeup,
     ) -> None: ...
     def has_room(self) -> bool: ...
     def send(self, fields: bytes, batch: bytes, records: int) -> UncommittedResponse: ...
-    def advance(self, position: object, offset: int) -> None: ...
+    def advance(self, position: Position, offset: int) -> None: ...
     def take_commits(self, messages: bytes) -> int: ...
     def _apply(self, commits: list[int]) -> None: ...
+    @abstractmethod
+    def _send_later(self, frame: bytes) -> None: ...
 
 class PartitionFeedBase:
     _last: int
     def __init__(
-        self, responses: ResponseQueueBase, owned: object, fields: bytes, max_bytes: int
+        self,
+        responses: ResponseQueueBase,
+        owned: OwnedPartition,
+        granted: Enum,
+        fields: bytes,
+        max_bytes: int,
     ) -> None: ...
     @property
     def room(self) -> int: ...

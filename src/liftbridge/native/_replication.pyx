@@ -5,7 +5,8 @@ With keys and many partitions, batches are small, and their fixed cost decides t
 no bytecode. Each rule is implemented once: either here, or in a Python subclass that has the rare cases, such as the
 start of a session, truncation and changes of the ISR. The simulator runs the same state machines.
 
-Logs, replicas and sockets are used through their Python attributes, so tests and the simulator can supply their own.
+The Cython base of a Python class `Foo` is named `FooBase`. Logs, replicas and sockets are used through their Python
+attributes, so tests and the simulator can supply their own. `replication/collaborators.pxi` declares their types.
 
 Offsets and epochs are as described in `core/replication/__init__.py`.
 """
@@ -16,7 +17,6 @@ import uuid
 from collections import OrderedDict, deque
 from dataclasses import dataclass
 from enum import Enum
-from operator import attrgetter
 
 import outcome
 
@@ -28,6 +28,7 @@ from libc.string cimport memcpy
 
 from liftbridge._log import LogError, ReceivedBatches
 
+include "replication/collaborators.pxi"
 # The rules, which do no I/O
 include "replication/messages.pxi"
 include "replication/codec.pxi"

@@ -130,7 +130,7 @@ class ReplicaFetcher(ReplicaFetcherBase):
 
     def _use_link(self, link: LinkToLeader | None) -> None:
         """Make the leader forget the session on the present link, and use `link` for the next one."""
-        if self.link is not None:
+        if self.link is not None and self._linked is not None:
             self.link.forget(self._linked)
         self.link = None if self._stopped else link
         # `_linked` forms a reference cycle with this fetcher. Clear it, so that the log is freed promptly.
@@ -142,7 +142,7 @@ class ReplicaFetcher(ReplicaFetcherBase):
             self._copy_producers()
         if self.link is not None and self._idle is None:
             self.asked = trio.current_time()
-            self.link.send(self._linked, self.machine.begin())
+            self._send(self.machine.begin())
 
     @property
     def is_served(self) -> bool:
@@ -157,9 +157,7 @@ class ReplicaFetcher(ReplicaFetcherBase):
 
     def send_position(self) -> None:
         """Report the position to the leader, even without progress."""
-        fetch = self.machine.position()
-        if fetch is not None and self.link is not None:
-            self.link.send(self._linked, fetch)
+        self._send(self.machine.position())
 
     def _act(self, action: Action, message: ToFollower) -> None:
         """Carry out an action other than an append."""

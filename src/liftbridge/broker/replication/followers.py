@@ -65,7 +65,9 @@ logger = logging.getLogger("liftbridge.replication")
 
 
 class BatchSender(BatchSenderBase):
-    """The leader's end of a replication link to one follower broker. Call `run`.
+    """Sends the batches of all partitions to one follower broker. Call `run`.
+
+    The base class sends within the read cycle. The task sends what has to wait for the disk or the throttle.
 
     Attributes:
         early_fetches: fetch positions that arrived before this broker learned that it is the leader.
@@ -78,9 +80,8 @@ class BatchSender(BatchSenderBase):
     _led: LedPartitionRegistry
 
     def __init__(self, link: LinkToFollower, led: LedPartitionRegistry) -> None:
-        super().__init__(link, led)
+        super().__init__(link, led, CatchUpWindow())
         link.receiver = self
-        self.window = CatchUpWindow()
         self.early_fetches: dict[PartitionKey, tuple[LinkedPartition, FetchPosition]] = {}
         self._woken = Wakeup()
         self._rests_until = -math.inf
@@ -97,8 +98,8 @@ class BatchSender(BatchSenderBase):
             self.link.send(partition, FetchFencedResponse(epoch, fetch.session, FenceReason.NOT_LEADING))
 
     def on_forgotten(self, partition: LinkedPartition) -> None:
-        if partition.receiver is not None:
-            partition.receiver.followers.end_session(self)
+        if partition.fetch_session is not None:
+            partition.fetch_session.followers.end_session(self)
         self.early_fetches.pop(partition.key, None)
         self.held_back.pop(partition, None)
 
@@ -144,11 +145,11 @@ class BatchSender(BatchSenderBase):
 
     async def _send_turn(self, partition: LinkedPartition, size: int) -> None:
         turns = self.link.turns
-        session = partition.receiver
-        followers = None if session is None else session.followers
-        if followers is None:
+        session = partition.fetch_session
+        if session is None:
             turns.remove(partition)
             return
+        followers: PartitionFollowerTracker = session.followers
         is_catching_up = self.link.broker not in followers.machine.isr.committed
         if is_catching_up and self._turn_delay() > 0:
             turns.remove(partition)
@@ -170,6 +171,8 @@ class BatchSender(BatchSenderBase):
 class LedPartitionRegistry(LedPartitionRegistryBase):
     """All replicated partitions that this server leads, with their shared links and timers.
 
+    The base class lets the links send at the end of each read cycle. This class maintains the ISRs.
+
     Arguments:
         lease: the leader lease. While it is valid, no other leader can be elected, so acks are safe to send.
         max_lag: for how long an in-sync replica may lag, in seconds.
@@ -189,15 +192,14 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
         other_appends: Callable[[], int],
         read_cycle: ReadCycle,
     ) -> None:
-        self.lease = lease
+        now = trio.lowlevel.current_clock().current_time  # faster than `trio.current_time`
+        super().__init__(lease, read_cycle, now)
         self.throttle = CatchUpThrottle(fill_rate)
         self._other_appends = other_appends
         self.partitions: dict[PartitionKey, PartitionFollowerTracker] = {}
         self.links: dict[BatchSender, None] = {}
         self._controller = controller
         self._max_lag = max_lag
-        self.read_cycle = read_cycle
-        self.now = trio.lowlevel.current_clock().current_time  # faster than `trio.current_time`
         self._isr_to_check: dict[PartitionKey, None] = {}
         self._isr_changed = trio.Event()
 
@@ -361,7 +363,11 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
 
 
 class PartitionFollowerTracker(PartitionFollowerTrackerBase):
-    """The followers of one partition, in one leader epoch."""
+    """The followers of one partition, in one leader epoch.
+
+    The base class handles fetch positions, sends from the page cache and commits. This class adds changes of
+    the metadata, handovers, and reads that have to wait or that fail.
+    """
 
     __slots__ = ("_repairing",)
 
@@ -373,7 +379,7 @@ class PartitionFollowerTracker(PartitionFollowerTrackerBase):
     def __init__(
         self, led: LedPartitionRegistry, partition: ReplicatedLog, machine: LeaderStateMachine
     ) -> None:
-        super().__init__(led, partition, key_of(partition), machine)
+        super().__init__(led, partition, partition.log.reader, key_of(partition), machine)
         self._repairing = False
 
     @property

@@ -7,6 +7,7 @@ from typing import Protocol
 
 import trio
 
+from liftbridge._log import LogBase
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.log import KEPT_DAYS, Log, ReceivedBatches
@@ -66,6 +67,16 @@ class ReplicatedLog(Protocol):
 
     @property
     def role(self) -> ReplicaRoleCallbacks: ...
+
+    @property
+    def acks_need_sync(self) -> bool:
+        """Whether messages count as stored only after a sync."""
+
+    def advance(self, high_watermark: int) -> object:
+        """Raise the high watermark, and serve the readers that wait for it."""
+
+    def request_sync(self, log: LogBase) -> None:
+        """Request a sync of `log` as the sync policy requires."""
 
     def truncated(self) -> None:
         """Handle a truncation of the log."""

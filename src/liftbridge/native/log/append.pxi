@@ -6,17 +6,20 @@
 
 
 cdef class LogStateBase:
-    """The state of a log that an append needs: its active segment, size limits and failure flags."""
+    """The base of `LogState`: what appends and reads of the active segment need, such as size limits and failures."""
 
-    cdef readonly object lock
+    cdef readonly Lock lock
     cdef public object failed
     cdef public object read_only
     cdef public bint closed
     cdef public KeyTable keys
-    cdef object _segments
+    cdef public DeduplicationState deduplication
+    cdef public tuple erased
+    cdef public ErasedKeys erased_keys
+    cdef SegmentSnapshot _segments
     cdef LogSegment active           # `segments.active`
     cdef int64_t start_offset        # `segments.start`
-    cdef object _options
+    cdef LogOptions _options
     cdef uint64_t segment_bytes   # this and the next three attributes are derived from `options`
     cdef uint64_t limited_bytes
     cdef double segment_messages
@@ -30,7 +33,7 @@ cdef class LogStateBase:
         return self._segments
 
     @segments.setter
-    def segments(self, segments):
+    def segments(self, SegmentSnapshot segments):
         # Freeing the old segments can run Python code and switch threads. Keep them alive until all fields are
         # updated, so that no thread sees only some of the changes.
         before = self._segments
@@ -45,7 +48,7 @@ cdef class LogStateBase:
         return self._options
 
     @options.setter
-    def options(self, options):
+    def options(self, LogOptions options):
         self._options = options
         self.segment_bytes = options.segment_bytes
         self.limited_bytes = options.limited_segment_bytes
@@ -68,10 +71,7 @@ cdef class LogStateBase:
 
 
 cdef class LogWriterBase:
-    """The fast path of appending to a log and syncing it.
-
-    The subclass defines `_make_room`, `_appendable`, `_roll_full`, `_check_failed_write` and `_fail`.
-    """
+    """The base of `LogWriter`: appends to the open active segment, and syncs that need only that segment."""
 
     def __init__(self, LogStateBase state not None, bytes identity not None):
         self._state = state
@@ -137,7 +137,7 @@ cdef class LogWriterBase:
         cdef uint64_t before
         assert count <= received.number, (count, received.number)
         at = received.number - count
-        known = self._state.deduplication
+        known = state.deduplication
         if state.active.fd < 0:
             self._make_room()
         with state.lock:
@@ -213,6 +213,28 @@ cdef class LogWriterBase:
             self._ring = None
             self.syncs_directly = False
         return 0
+
+    # -- for the subclass to define
+
+    def _make_room(self):
+        """Close the files of other logs if too many are open, before this one opens its own."""
+        raise NotImplementedError
+
+    def _appendable(self):
+        """Return the open active segment, or raise if appends are impossible. Needs the state lock."""
+        raise NotImplementedError
+
+    def _roll_full(self, now):
+        """Seal the active segment, and return the new one. Needs the state lock."""
+        raise NotImplementedError
+
+    def _check_failed_write(self, active, error):
+        """Raise LogFailedError if a failed write has left partial data that could not be truncated."""
+        raise NotImplementedError
+
+    def _fail(self, error):
+        """Mark the log as failed after a failed sync, and raise."""
+        raise NotImplementedError
 
 
 cdef size_t end_of_write(LogStateBase state, ReceivedBatches received, size_t at) noexcept:

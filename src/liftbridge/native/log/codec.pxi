@@ -39,11 +39,11 @@ cdef enum:
     ZSTD_LEVEL = 1  # on JSON messages in batches of 256 KiB, level 3 took 1.7 times as long and saved nothing
     LZ4_MAX_RATIO = 255  # the best compression ratio that LZ4 can reach
 
-cdef object ASSOCIATED_DATA = Struct("<16sIqQHIIqqI")
+cdef Layout ASSOCIATED_DATA = Struct("<16sIqQHIIqqI")
 # Each thread has its own Zstandard contexts, because threads cannot share one and creating one is slow.
 cdef object zstd_contexts = threading.local()
 # The libraries are imported when they are first needed.
-cdef object cramjam = None, zstandard = None
+cdef object cramjam = None, zstandard = None, InvalidTag = None
 
 
 @cython.final
@@ -60,10 +60,12 @@ cdef class BatchCodec:
     cdef readonly bint encodes  # whether new batches are compressed or encrypted
     cdef readonly bint encrypted
     cdef bytes stream
-    cdef object partition, cipher
+    cdef object partition
+    cdef Cipher cipher
     cdef uint16_t codec
 
-    def __init__(self, stream_id, partition, compression="none", data_key=None):
+    def __init__(self, Uuid stream_id, partition, compression="none", data_key=None):
+        global InvalidTag
         if compression not in COMPRESSIONS:
             raise ValueError(f"compression {compression!r} is not one of {', '.join(COMPRESSIONS)}")
         self.stream = stream_id.bytes
@@ -71,6 +73,7 @@ cdef class BatchCodec:
         self.codec = COMPRESSIONS[compression]
         import_library(self.codec)  # now, so that the first batch does not block on it
         if data_key is not None:
+            from cryptography.exceptions import InvalidTag
             from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
             if len(data_key) != 32:
@@ -115,7 +118,7 @@ cdef class BatchCodec:
             raise ValueError(f"a batch with attributes {info.attributes:#x} is encoded already")
         check_raw_length(info.raw_length)
         if self.codec != CODEC_NONE:
-            packed = lz4_compress(body) if self.codec == CODEC_LZ4 else zstd_pair()[0].compress(body)
+            packed = lz4_compress(body) if self.codec == CODEC_LZ4 else zstd_compress(body)
             if len(packed) < len(body):
                 body = packed
                 info.attributes |= self.codec
@@ -153,7 +156,7 @@ cdef class BatchCodec:
             raise ValueError(f"the batch is encrypted, and {len(body)} bytes are too few for a nonce and a tag")
         try:
             return self.cipher.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], self.associated_data(info))
-        except import_module("cryptography.exceptions").InvalidTag:
+        except InvalidTag:
             raise ValueError(
                 "the batch does not authenticate: it was altered or moved, or was encrypted with another key"
             ) from None
@@ -193,9 +196,9 @@ cdef int check_raw_length(int64_t raw_length) except -1:
 cdef int import_library(uint16_t codec) except -1:
     global cramjam, zstandard
     if codec == CODEC_LZ4 and cramjam is None:
-        cramjam = import_module("cramjam")
+        import cramjam
     elif codec == CODEC_ZSTD and zstandard is None:
-        zstandard = import_module("zstandard")
+        import zstandard
     return 0
 
 
@@ -219,10 +222,15 @@ cdef lz4_decompress(body, int64_t raw_length):
 
 cdef tuple zstd_pair():
     """Return the compressor and the decompressor of this thread."""
-    if (pair := getattr(zstd_contexts, "pair", None)) is None:
+    cdef dict of_thread = zstd_contexts.__dict__
+    if (pair := of_thread.get("pair")) is None:
         compressor = zstandard.ZstdCompressor(level=ZSTD_LEVEL, write_content_size=True)
-        pair = zstd_contexts.pair = compressor, zstandard.ZstdDecompressor()
+        pair = of_thread["pair"] = compressor, zstandard.ZstdDecompressor()
     return pair
+
+
+cdef zstd_compress(records):
+    return (<ZstdCompressor> zstd_pair()[0]).compress(records)
 
 
 cdef zstd_decompress(body, int64_t raw_length):
@@ -235,6 +243,6 @@ cdef zstd_decompress(body, int64_t raw_length):
                 if stated < 0
                 else f"the batch is a Zstandard frame of {stated} bytes, and its header declares {raw_length}"
             )
-        return zstd_pair()[1].decompress(body, allow_extra_data=False)
+        return (<ZstdDecompressor> zstd_pair()[1]).decompress(body, allow_extra_data=False)
     except zstandard.ZstdError as error:
         raise ValueError(f"the batch body is not a Zstandard frame of {raw_length} bytes: {error}") from None

@@ -13,26 +13,28 @@ LATENCY_BOUNDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.
 
 
 cdef class GroupCommitFlusherBase:
-    """The base of `GroupCommitFlusher`."""
+    """The base of `GroupCommitFlusher`: what runs for each request and each flush."""
 
-    cdef readonly object _read_cycle, progress, _write_ahead
+    cdef readonly ReadCycle _read_cycle
+    cdef readonly SyncProgress progress
+    cdef WriteAheadLog _write_ahead
     cdef readonly dict _requests  # the callbacks for each log, in order
     cdef readonly dict _due  # the Trio deadline for starting each log's sync
     cdef dict in_thread  # the requests that `_thread` is syncing
     cdef list in_frame  # the first of those logs, whose tails are in a frame of `frame_ring`
     cdef WriteAheadRing frame_ring
-    cdef public object _poller
+    cdef public SocketPoller _poller
     cdef public SyncThread _thread
     cdef public bint _serving  # `run` is running and was not cancelled
     cdef public int _running  # the number of threads still working on the current flush
-    cdef public object _flush_done  # an event that is set when the current flush ends, if a task is waiting
+    cdef public Event _flush_done  # set when the current flush ends, if a task is waiting
     cdef public size_t _files_taken  # the progress of `_thread` that `stalled_for` has seen
     cdef readonly double _flush_began
     cdef readonly double _flush_ended, _flush_seconds  # of the last complete flush
     cdef readonly list counts
     cdef readonly double seconds
 
-    def __init__(self, read_cycle, progress, write_ahead):
+    def __init__(self, ReadCycle read_cycle, SyncProgress progress, WriteAheadLog write_ahead):
         self._write_ahead = write_ahead
         self._read_cycle = read_cycle
         self.progress = progress
@@ -43,7 +45,7 @@ cdef class GroupCommitFlusherBase:
         self._flush_ended = -INFINITY
         self.counts = [0] * (len(LATENCY_BOUNDS) + 1)
 
-    def request(self, log, done, failed, *, double delay=0) -> None:
+    def request(self, SyncedLog log, done, failed, *, double delay=0) -> None:
         """Request a sync of a log within `delay` seconds, or sooner if an earlier request is due first.
 
         After the sync, one callback is called in this thread: `done` with the new synced offset, or `failed` with the
@@ -82,6 +84,7 @@ cdef class GroupCommitFlusherBase:
     cpdef _begin(self, list logs):
         """Start a flush while none is running. Raises RuntimeError if no worker thread can be started."""
         cdef list descriptors = [], rest = []
+        cdef SyncedLog log
         self._flush_began = self.progress.advanced_at = time.perf_counter()
         if self._write_ahead is not None and (small := with_small_tails(logs)):
             logs = self.begin_frame(logs, small)
@@ -128,6 +131,7 @@ cdef class GroupCommitFlusherBase:
         """Collect the results of `SyncThread`. Return True, so that the poller keeps watching it."""
         cdef dict taken = self.in_thread
         cdef list errors = self._thread.end(), results = []
+        cdef SyncedLog log
         self._poller.syncing = False
         # Finish all syncs before the first callback, so that a callback that raises leaves no log locked.
         if self.in_frame:

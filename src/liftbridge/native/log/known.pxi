@@ -177,7 +177,7 @@ cdef class DeduplicationState:
         producers_save(table, <uint8_t*> PyBytes_AS_STRING(saved))
         return table.complete_since, table.removed_end, table.removed_until, saved
 
-    def load_producers(self, saved, int64_t since):
+    def load_producers(self, SavedProducers saved, int64_t since):
         """Fill the empty table with those `SavedProducers` that have a message from the time `since` on."""
         cdef known_producers* table = <known_producers*> self.producers
         cdef int64_t complete_since = max(table.complete_since, saved.complete_since)

@@ -77,6 +77,9 @@ cdef class ReceivedBatches:
     def __len__(self):
         return self.number
 
+    def __iter__(self):
+        return iter([self[number] for number in range(self.number)])
+
     def __getitem__(self, size_t number):
         if number >= self.number:
             raise IndexError(number)

@@ -4,7 +4,7 @@
 
 
 cdef class LogBase:
-    """The base of `Log`. Its attributes can be read in any thread."""
+    """The base of `Log`: its offsets, which can be read in any thread."""
 
     cdef readonly LogStateBase _state
     cdef readonly LogWriterBase writer
@@ -44,6 +44,11 @@ cdef class LogReaderBase:
         self._state = state
         self._writer = writer
 
+    @property
+    def start_offset(self):
+        """The offset of the oldest record."""
+        return self._state.start_offset
+
     cdef LogSegment active_with(self, int64_t offset):
         """Return the active segment if it is open and has this offset, and otherwise None."""
         cdef LogSegment active = self._state.active
@@ -54,7 +59,7 @@ cdef class LogReaderBase:
 
     def read_frames(self, offset, limit, framing, max_bytes=READ_BYTES, nowait=False, only=None):
         cdef LogSegment active = self.active_with(offset)
-        state = <object> self._state
+        cdef LogStateBase state = self._state
         is_plain = active is not None and not active.attributes & BATCH_EXPIRY
         if is_plain and not (state.erased and offset <= state.erased[len(state.erased) - 1]):
             try:

@@ -42,7 +42,7 @@ cdef inline uint64_t term_after(uint64_t term, uint64_t step) noexcept nogil:
 cdef set terms_of(FilterRules rules):
     """Return the terms of a filter's keys, or else of its subjects."""
     cdef uint64_t term
-    cdef bytes token
+    cdef bytes pattern, token
     if rules.rules.keys.count:
         return {term_after(TERM_KEY, rules.rules.keys.texts[i].hash) for i in range(rules.rules.keys.count)}
     terms = {term_after(TERM_SUBJECT, rules.rules.subjects.texts[i].hash) for i in range(rules.rules.subjects.count)}
@@ -79,13 +79,13 @@ cdef class FilterIndex:
             if term not in self.owners:
                 self.owners[term] = set()
                 self._mark(term)
-            self.owners[term].add(owner)
+            (<set> self.owners[term]).add(owner)
         if self.marked * BITS_PER_TERM > self.mask:
             self._rebuild()
 
     def remove(self, FilterRules rules not None, owner):
         for term in terms_of(rules):
-            self.owners[term].remove(owner)
+            (<set> self.owners[term]).remove(owner)
             if not self.owners[term]:
                 del self.owners[term]
 

@@ -85,7 +85,7 @@ cdef class WriteAheadRing:
     cdef readonly bint is_open
     cdef readonly object error
     cdef bytes file_id
-    cdef object lock  # keeps `close` from returning while a frame gets its logs
+    cdef Lock lock  # keeps `close` from returning while a frame gets its logs
     cdef uint64_t capacity, window
     cdef readonly uint64_t head  # the position of the next frame
     cdef int64_t previous  # the position of the last frame

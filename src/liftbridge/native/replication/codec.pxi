@@ -117,24 +117,29 @@ cdef uint8_t* put_changed(uint8_t* out, int64_t before, int64_t value, uint8_t* 
     return put_number(out, value, 8)
 
 
+cdef class FetchSession
+
+
 @cython.final
 cdef class LinkedPartition:
     """A partition on one link, from its declaration until it is forgotten.
 
     Attributes:
         key: the stream's UUID and the partition's number.
-        receiver: the object that handles its messages, for the user of the link.
+        receiver: at the follower's end, handles its messages.
+        fetch_session: at the leader's end, its latest session, or None.
     """
 
     cdef readonly object key
-    cdef public object receiver
+    cdef MessageReceiver receiver
+    cdef readonly FetchSession fetch_session
     cdef readonly bint is_declared
     cdef int64_t alias
     cdef FetchPosition position  # the last one that was sent
     # The values of the last data record. `session` is -1 before the first, and the last two before its first batch.
     cdef int64_t session, leader_epoch, high_watermark, log_start, next_offset, epoch
 
-    def __init__(self, key, receiver=None):
+    def __init__(self, key, MessageReceiver receiver=None):
         self.key = key
         self.receiver = receiver
         self.session = -1
@@ -207,12 +212,14 @@ cdef class FollowerCodec(LinkCodec):
         cdef uint8_t record[38]
         cdef uint8_t* out
         cdef bytes declaration = b""
+        cdef Uuid stream_id
         cdef FetchPosition before = partition.position
         if not partition.is_declared:
             assert before is None, "a forgotten partition needs a new alias"
             assert len(self.partitions) < MAX_ALIASES, "more partitions than a link may carry"
             self.declare(partition)
-            declaration = struct.pack("<BI16sI", DECLARES, partition.alias, partition.key[0].bytes, partition.key[1])
+            stream_id, number = partition.key
+            declaration = struct.pack("<BI16sI", DECLARES, partition.alias, stream_id.bytes, number)
         partition.position = fetch
         if (
             before is None or fetch.session != before.session or fetch.leader_epoch != before.leader_epoch
@@ -411,22 +418,22 @@ cdef class LeaderCodec(LinkCodec):
             raise CodecError(f"a follower's log begins at {fetch.log_start} and ends at {fetch.next_offset}")
         return fetch
 
-    cpdef bytes answer(self, LinkedPartition partition, answer):
+    cpdef bytes answer(self, LinkedPartition partition, LeaderMessage answer):
         """Encode the response to a fetch position. Returns b"" if the follower has forgotten the partition."""
         if not partition.is_declared:
             return b""
         if isinstance(answer, FetchAcceptedResponse):
             kind = ACCEPTS
-            rest = struct.pack("<q", answer.high_watermark)
+            rest = struct.pack("<q", (<FetchAcceptedResponse> answer).high_watermark)
         elif isinstance(answer, LogDivergedResponse):
             kind = DIVERGES
-            rest = struct.pack("<qQ", answer.epoch, answer.end_offset)
+            rest = struct.pack("<qQ", (<LogDivergedResponse> answer).epoch, (<LogDivergedResponse> answer).end_offset)
         elif isinstance(answer, LogStartAheadResponse):
             kind = BEGINS_AT
-            rest = struct.pack("<Q", answer.log_start)
+            rest = struct.pack("<Q", (<LogStartAheadResponse> answer).log_start)
         else:
             kind = FENCES
-            rest = struct.pack("B", FENCE_REASONS.index(answer.reason) + 1)
+            rest = struct.pack("B", FENCE_REASONS.index((<FetchFencedResponse?> answer).reason) + 1)
         return struct.pack("<BIQQ", kind, partition.alias, answer.leader_epoch, answer.session) + rest
 
     cpdef bytes data(self, LinkedPartition last, ReplicationDataMessage data):

@@ -113,22 +113,27 @@ cdef class UncommittedResponse:
     cdef readonly bytes fields  # the encoded `ConsumeResponse`, without its id and records
     cdef readonly dict progress
     cdef public object start  # the client's answer to an assignment
-    cdef public object committed  # an event to set, if any
+    cdef public Event committed  # to be set, if any
 
 
 cdef class ResponseQueueBase:
-    """The base of `ResponseQueue`."""
+    """The base of `ResponseQueue`: sends responses and applies commits, if that needs no waiting."""
 
-    cdef readonly object window, advanced, room, _outlet, _member, _now, _uncommitted, _unsent
+    cdef readonly WorkWindow window
+    cdef readonly Wakeup advanced, room
+    cdef readonly Deque _uncommitted, _unsent
+    cdef CallOutlet outlet
+    cdef Member member
+    cdef object now
     cdef readonly int64_t records, _last_id
     cdef readonly double _committed_at
     cdef public bint is_draining
     cdef int64_t batches  # uncommitted responses with records
 
-    def __init__(self, outlet, member, window, now, advanced, room):
-        self._outlet = outlet
-        self._member = member
-        self._now = now
+    def __init__(self, CallOutlet outlet, Member member, WorkWindow window, now, Wakeup advanced, Wakeup room):
+        self.outlet = outlet
+        self.member = member
+        self.now = now
         self._uncommitted = deque()
         self._unsent = deque()  # the first is being sent
         self.window = window
@@ -139,16 +144,17 @@ cdef class ResponseQueueBase:
         """Return whether records may be sent."""
         if self.records >= self.window.max_records or self.batches >= self.window.max_batches:
             return False
-        return not (self._unsent or self.is_draining) and self._now() < self._member.lease_end
+        return not (self._unsent or self.is_draining) and self.now() < self.member.lease_end
 
     cpdef UncommittedResponse send(self, bytes fields, bytes batch, int64_t records):
         """Send a response that has these encoded fields, and the records of a length-prefixed `RecordBatch`."""
         cdef UncommittedResponse response = UncommittedResponse.__new__(UncommittedResponse)
         cdef uint8_t number[11]
         cdef bytes head, frame
+        cdef Compressor compressor
         response.id = self._last_id = self._last_id + 1
         response.records = records
-        response.sent_at = self._now()
+        response.sent_at = self.now()
         response.fields = fields
         response.progress = {}
         self._uncommitted.append(response)
@@ -157,18 +163,15 @@ cdef class ResponseQueueBase:
         number[0] = TAG_RESPONSE_ID
         head = number[: varint_write(number + 1, response.id) - number] + fields
         assert len(batch) >= GRPC_PREFIX
-        if records and (compressor := self._outlet.compressor) is not None:
+        if records and (compressor := self.outlet.compressor) is not None:
             frame = compressor.with_header(head, batch)
         else:
             frame = joined_message(head, <const uint8_t*> batch + GRPC_PREFIX, len(batch) - GRPC_PREFIX)
-        if self._unsent or not (self._outlet.responding and self._outlet.send_at_once(frame)):
+        if self._unsent or not (self.outlet.responding and self.outlet.send_at_once(frame)):
             self._send_later(frame)
         return response
 
-    def _send_later(self, bytes frame) -> None:
-        raise NotImplementedError
-
-    cpdef advance(self, position, int64_t offset):
+    cpdef advance(self, Position position, int64_t offset):
         """Count a partition as handled up to `offset`, once all responses so far are committed."""
         if self._uncommitted:
             (<UncommittedResponse> self._uncommitted[-1]).progress[position] = offset
@@ -197,8 +200,9 @@ cdef class ResponseQueueBase:
     cpdef _apply(self, list commits):
         """Apply commits that have arrived together, and adapt the window to them."""
         cdef UncommittedResponse response
+        cdef Position position
         cdef int64_t commit, records = 0, batches = 0, batches_before, handlings = 0
-        cdef double now = self._now()
+        cdef double now = self.now()
         cdef bint has_advanced = False
         if not self._uncommitted:
             return
@@ -225,21 +229,30 @@ cdef class ResponseQueueBase:
             if not self.room.is_set:
                 self.room.set()
 
+    # -- for the subclass to define
+
+    def _send_later(self, bytes frame) -> None:
+        """Add a response to `_unsent`, for the call's task to send."""
+        raise NotImplementedError
+
 
 cdef class PartitionFeedBase:
-    """The outlet of one partition of a member. The base of `PartitionFeed`."""
+    """The base of `PartitionFeed`: the outlet of one partition of a member."""
 
     cdef readonly ResponseQueueBase _responses
-    cdef readonly object _owned
+    cdef readonly OwnedPartition _owned
     cdef public int64_t _last
-    cdef object granted
+    cdef object granted  # the tenure in which records may be sent
     cdef bytes fields
     cdef Py_ssize_t max_bytes
 
-    def __init__(self, ResponseQueueBase responses not None, owned, bytes fields not None, Py_ssize_t max_bytes):
+    def __init__(
+        self, ResponseQueueBase responses not None, OwnedPartition owned, granted, bytes fields not None,
+        Py_ssize_t max_bytes,
+    ):
         self._responses = responses
         self._owned = owned
-        self.granted = type(owned.tenure).GRANTED
+        self.granted = granted
         self.fields = fields
         self.max_bytes = max_bytes
 

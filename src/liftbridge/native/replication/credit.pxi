@@ -28,7 +28,7 @@ cdef class CreditScheduler:
 
     cdef readonly int64_t credit
     cdef int64_t quantum
-    cdef object turns  # the partitions that have data, the next one first
+    cdef OrderedKeys turns  # the partitions that have data, the next one first
     cdef object turn  # the partition chosen by `next`, until `sent` is called
     cdef bint offered_in_turn  # whether that partition was offered again since
     cdef dict balances  # only negative ones

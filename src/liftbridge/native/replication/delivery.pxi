@@ -24,19 +24,19 @@ cdef enum:
     MAX_INDEXED_READS = 64  # for the same reason
 
 
-cpdef bint may_be_read(partition, bint replica) except -1:
+cpdef bint may_be_read(ReadReplica partition, bint replica) except -1:
     """Return whether this server may serve a reader of a partition. With `replica`, a follower may too."""
     return not partition.cut_off and (partition.readable if replica else partition.serves_as_leader)
 
 
 cdef class FilteredScanBase:
-    """How far a filter has read. The base of `FilteredScan` (broker/partitions/reading/scans.py)."""
+    """The base of `FilteredScan` (broker/partitions/reading/scans.py): how far a filter has read."""
 
-    cdef public object only
+    cdef public RecordFilter only
     cdef public bint reports, slow
     cdef public int64_t _skipped, _offset, _timestamp
 
-    cpdef record_read(self, int64_t offset, int64_t next_offset, Py_ssize_t size, sent):
+    cpdef record_read(self, int64_t offset, int64_t next_offset, Py_ssize_t size, TrafficMeter sent):
         """Count a read from `offset` to `next_offset`, in either direction, that has returned `size` bytes."""
         if size:
             sent.add(self.only.passed, size, time.monotonic())
@@ -50,17 +50,19 @@ cdef class LiveReaderSetBase
 
 
 cdef class LiveReaderBase:
-    """A subscription at the end of its log. The base of `LiveReader` (broker/partitions/reading/live.py)."""
+    """The base of `LiveReader` (broker/partitions/reading/live.py): sends commits to a sleeping subscription."""
 
     cdef readonly LiveReaderSetBase readers
-    cdef readonly object outlet
+    cdef readonly ReaderOutlet outlet
     cdef readonly FilteredScanBase scan
     cdef readonly int64_t number  # watchers are served in this order
     cdef object framing
     cdef bint may_follow
     cdef int64_t next_offset, end
 
-    def __init__(self, LiveReaderSetBase readers not None, outlet, framing, FilteredScanBase scan, *, bint replica):
+    def __init__(
+        self, LiveReaderSetBase readers not None, ReaderOutlet outlet, framing, FilteredScanBase scan, *, bint replica
+    ):
         self.readers = readers
         self.outlet = outlet
         self.framing = framing
@@ -84,14 +86,13 @@ cdef class LiveReaderBase:
                 self.scan._timestamp = readers.watched_timestamp
             self.next_offset = readers.watched_offset
 
-    cdef bint send(self, replica_log, int64_t limit, dict reads) except -1:
+    cdef bint send(self, LogReader log, TrafficMeter sent, int64_t limit, dict reads) except -1:
         """Send the messages before `limit`, and return whether the task may go on sleeping."""
         cdef int64_t room = self.outlet.room, next_offset
         cdef bytes data
         if room <= 0 or (self.scan is not None and self.scan.slow):
             return False
         limit = min(limit, self.end)
-        log = replica_log._log.reader
         if self.scan is None:
             place = self.next_offset, limit, self.framing
             if (read := reads.get(place)) is None or len(read[0]) > room:
@@ -104,24 +105,25 @@ cdef class LiveReaderBase:
         if data and not self.outlet.send_at_once(data):
             return False
         if self.scan is not None:
-            self.scan.record_read(self.next_offset, next_offset, len(data), replica_log.sent)
+            self.scan.record_read(self.next_offset, next_offset, len(data), sent)
         elif data:
-            replica_log.sent.add(next_offset - self.next_offset, len(data), time.monotonic())
+            sent.add(next_offset - self.next_offset, len(data), time.monotonic())
         self.next_offset = next_offset
         return limit <= next_offset < self.end and (self.scan is None or self.scan._skipped < REPORT_OFFSETS)
 
 
 cdef class LiveReaderSetBase:
-    """The live readers of a partition. The base of `LiveReaderSet`, which has the Trio code."""
+    """The base of `LiveReaderSet`: serves the sleeping readers of a partition. The subclass has the Trio code."""
 
-    cdef readonly object partition
+    cdef readonly ReadReplica partition
     cdef readonly dict unindexed, watchers  # the tasks of the sleeping readers
-    cdef public object index  # a `FilterIndex`, once there is a watcher
+    cdef public FilterIndex index  # once there is a watcher
     cdef public bint wants_reports  # whether the next commit has to call `schedule_reports`
     cdef int64_t last_number, watched_offset, watched_timestamp
-    cdef object lease, now
+    cdef Lease lease
+    cdef object now
 
-    def __init__(self, partition, lease, now):
+    def __init__(self, ReadReplica partition, Lease lease, now):
         self.partition = partition
         self.lease = lease
         self.now = now
@@ -130,17 +132,12 @@ cdef class LiveReaderSetBase:
 
     def add_sleeping(self, LiveReaderBase reader not None, task, int64_t offset, int64_t end, bint is_watcher) -> None:
         """Serve a reader from `offset`, which is not committed yet, until it has reached `end`."""
+        cdef ReadLog replica_log = self.partition.replica_log
         if not self.watchers:
-            self.watched_offset = self.partition.replica_log.high_watermark + 1
+            self.watched_offset = replica_log.high_watermark + 1
         reader.next_offset = offset
         reader.end = end
         (self.watchers if is_watcher else self.unindexed)[reader] = task
-
-    def wake(self, reader, error=None) -> None:
-        raise NotImplementedError
-
-    def schedule_reports(self) -> None:
-        raise NotImplementedError
 
     cpdef wake_all(self):
         for reader in [*self.unindexed, *self.watchers]:
@@ -151,17 +148,20 @@ cdef class LiveReaderSetBase:
         cdef int64_t limit, begin, filtered_offsets = 0
         cdef dict reads = {}
         cdef list concerned = list(self.unindexed)
-        partition = self.partition
-        replica_log = partition.replica_log
-        if partition.is_final or partition.cut_off or replica_log._log is None:
+        cdef ReadReplica partition = self.partition
+        cdef PartitionRecord metadata = partition.metadata
+        cdef ReadLog replica_log = partition.replica_log
+        cdef LogReader log = replica_log.reader
+        cdef TrafficMeter sent = replica_log.sent
+        if partition.is_final or partition.cut_off or log is None:
             return self.wake_all()
         cdef bint leads = partition.serves_as_leader
         if not leads and self.now() >= self.lease.until:
             return self.wake_all()
         limit = replica_log.high_watermark + 1
-        begin = max(replica_log._log.start_offset, partition.metadata.purged)
+        begin = max(log.start_offset, metadata.purged)
         if self.watchers:
-            concerned += self.concerned_watchers(replica_log._log.reader, begin, limit)
+            concerned += self.concerned_watchers(log, begin, limit)
         for reader in concerned:
             reader.advance_to_shared()
             if reader.next_offset >= limit:
@@ -171,7 +171,7 @@ cdef class LiveReaderSetBase:
                 may_send &= filtered_offsets < MAX_FILTERED_OFFSETS
                 filtered_offsets += limit - reader.next_offset
             try:
-                if not (may_send and reader.send(replica_log, limit, reads)):
+                if not (may_send and reader.send(log, sent, limit, reads)):
                     self.wake(reader)
             except (OSError, LogError):  # the task repeats the read and handles the error
                 self.wake(reader)
@@ -183,7 +183,7 @@ cdef class LiveReaderSetBase:
         if self.wants_reports:
             self.schedule_reports()
 
-    cdef list concerned_watchers(self, log, int64_t begin, int64_t limit):
+    cdef list concerned_watchers(self, LogReader log, int64_t begin, int64_t limit):
         """Return the watchers whose filters may match a message before `limit`. If that is unknown, wake all."""
         cdef int64_t offset = self.watched_offset, next_offset
         cdef set matched = set()
@@ -198,11 +198,25 @@ cdef class LiveReaderSetBase:
             offset = next_offset
         if offset < limit:
             self.wake_all()
-        return sorted([watcher for watcher in matched if watcher in self.watchers], key=attrgetter("number"))
+        return sorted([watcher for watcher in matched if watcher in self.watchers], key=number_of)
+
+    # -- for the subclass to define
+
+    def wake(self, reader, error=None) -> None:
+        """Wake the task of a sleeping reader, and raise `error` there."""
+        raise NotImplementedError
+
+    def schedule_reports(self) -> None:
+        """Tell the filtered readers soon how far they have come."""
+        raise NotImplementedError
+
+
+def number_of(LiveReaderBase reader not None):
+    return reader.number
 
 
 cdef class CommitWaitersBase:
-    """The base of `CommitWaiters` (broker/partitions/replica/commit_waiters.py)."""
+    """The base of `CommitWaiters` (broker/partitions/replica/commit_waiters.py): what runs for each commit."""
 
     cdef readonly dict waiting
     cdef public LiveReaderSetBase readers

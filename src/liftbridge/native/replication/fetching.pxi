@@ -5,31 +5,40 @@
 
 
 cdef class ReplicaFetcherBase:
-    """The base of `ReplicaFetcher`."""
+    """The base of `ReplicaFetcher`: what runs for each message of the leader."""
 
-    cdef readonly object partition, _log, _deduplication, _listener, _server
+    cdef readonly FetcherOwner _server
+    cdef readonly FollowedReplica partition
+    cdef FollowerListener listener
+    cdef readonly FollowerLog _log
+    cdef LogWriter writer
+    cdef DeduplicationState deduplication
     cdef readonly FollowerStateMachineBase machine
     cdef public LinkToLeaderBase link
     cdef public LinkedPartition _linked
     cdef public bint _stopped
     cdef public int64_t _asked_removals_end
 
-    def __init__(self, server, partition, listener, FollowerStateMachineBase machine not None):
+    def __init__(
+        self, FetcherOwner server, FollowedReplica partition, FollowerListener listener,
+        FollowerStateMachineBase machine not None,
+    ):
         self._server = server
         self.partition = partition
-        self._listener = listener
+        self.listener = listener
         self.machine = machine
         self._log = partition.log
-        self._deduplication = self._log.deduplication
+        self.writer = self._log.writer
+        self.deduplication = self._log.deduplication
 
-    def receive(self, message, bytes payload not None) -> None:
+    def receive(self, LeaderMessage message, bytes payload not None) -> None:
         """Handle a message of the leader. An unexpected exception takes only this partition offline."""
         try:
             self._handle(message, payload)
         except Exception as error:
             self.partition.contain("replication", error)
 
-    cpdef _handle(self, message, bytes payload):
+    cpdef _handle(self, LeaderMessage message, bytes payload):
         cdef int64_t leader_start = self.machine.leader_start
         action = self.machine.receive(message)
         if isinstance(action, AppendBatchesAction):
@@ -38,8 +47,8 @@ cdef class ReplicaFetcherBase:
             self._act(action, message)
         if not self._stopped:
             self.partition.advance(self.machine._high_watermark)
-            if self._listener.standby is not None:
-                self._listener.committed()
+            if self.listener.standby is not None:
+                self.listener.committed()
             if self.machine.leader_start > leader_start:
                 self.partition.notify_cleaner()
 
@@ -50,16 +59,16 @@ cdef class ReplicaFetcherBase:
             self._reject(str(error))
             return
         try:
-            self._log.writer.append_batches(received, count)
+            self.writer.append_batches(received, count)
         except (OSError, LogError) as error:
             self._report_failed_append(error)
             return
         finally:  # after an error, some of the batches may be in the log
-            if self._listener.standby is not None and not self._stopped:
-                self._listener.appended(received, count)
+            if self.listener.standby is not None and not self._stopped:
+                self.listener.appended(received, count)
         self._server.other_appends += 1
         self.machine.on_appended()
-        if self._deduplication.unsaved_removals_end > self._asked_removals_end:
+        if self.deduplication.unsaved_removals_end > self._asked_removals_end:
             self._copy_producers()
         if not self.partition.acks_need_sync:
             self.report_progress()
@@ -70,7 +79,10 @@ cdef class ReplicaFetcherBase:
         self.report_progress()
 
     cdef report_progress(self):
-        cdef FetchPosition fetch = self.machine.changed_position()
+        self._send(self.machine.changed_position())
+
+    cpdef _send(self, FetchPosition fetch):
+        """Send a fetch position, if there is one and the leader is connected."""
         if fetch is not None and self.link is not None:
             self.link.send(self._linked, fetch)
 

@@ -24,11 +24,11 @@ NOTHING = NoAction()
 
 
 cdef class FollowerStateMachineBase:
-    """The base of `FollowerStateMachine`."""
+    """The base of `FollowerStateMachine`: the steady state."""
 
     cdef public str _broker
     cdef public int64_t epoch, leader_start, _broker_epoch, _high_watermark, _leader_committed
-    cdef public object _log
+    cdef public LogOffsets _log
     cdef public bint damaged, _answered
     cdef int64_t session
     cdef FetchPosition reported
@@ -62,7 +62,7 @@ cdef class FollowerStateMachineBase:
         return None if self.session == NO_SESSION else self._report()
 
     cpdef FetchPosition _report(self):
-        log = self._log
+        cdef LogOffsets log = self._log
         self.reported = FetchPosition(
             self._broker, self._broker_epoch, self.epoch, self.session, log.next_offset, log.last_epoch,
             min(log.next_offset, log.synced_offset), log.start_offset, self.leader_time,
@@ -71,7 +71,7 @@ cdef class FollowerStateMachineBase:
 
     # -- messages from the leader
 
-    cpdef receive(self, message):
+    cpdef receive(self, LeaderMessage message):
         """Return what to do with a message of the leader."""
         if self.damaged:
             return NOTHING

@@ -10,7 +10,7 @@ cdef enum:
 
 
 cdef class LinkToLeaderBase:
-    """The follower's end. It calls `receiver.receive(message, payload)` of each `LinkedPartition`.
+    """The base of `LinkToLeader`: the follower's end. It passes each message to its partition's `receiver`.
 
     Arguments:
         window: the credit that the leader begins with, in bytes.
@@ -73,18 +73,18 @@ cdef class LinkToLeaderBase:
 
 
 cdef class LinkToFollowerBase:
-    """The leader's end.
+    """The base of `LinkToFollower`: the leader's end.
 
     Attributes:
         broker: the id of the server that hosts the followers.
-        receiver: has the methods `on_fetch(partition, fetch)`, `on_forgotten(partition)` and `on_room()`.
+        receiver: handles the messages of the followers.
         turns: the remaining credit, and the round-robin order in which partitions may send.
         followed_at: the latest time, on this server's Trio clock, at which the other server is known to have been
             following all partitions that it has announced on this link. Initially NEVER.
     """
 
     cdef readonly str broker
-    cdef public object receiver
+    cdef public FetchReceiver receiver
     cdef readonly CreditScheduler turns
     cdef readonly double followed_at, sent_clock
     cdef LinkOutput link_output
@@ -98,7 +98,7 @@ cdef class LinkToFollowerBase:
         self.turns = CreditScheduler(window, quantum)
         self.followed_at = self.sent_clock = -INFINITY
 
-    cpdef send(self, LinkedPartition partition, answer):
+    cpdef send(self, LinkedPartition partition, LeaderMessage answer):
         """Send the response to a fetch position, unless the follower has forgotten the partition."""
         self.link_output.add_record(self.codec.answer(partition, answer))
 
@@ -130,7 +130,7 @@ cdef class LinkToFollowerBase:
         self.in_flight -= update.granted
         self.turns.grant(update.granted)
         for partition, fetch in update.fetches:
-            work += 1 if fetch is not None and partition.receiver is not None else SESSION_WORK
+            work += 1 if fetch is not None and partition.fetch_session is not None else SESSION_WORK
             if fetch is None:
                 self.turns.remove(partition)
                 self.receiver.on_forgotten(partition)

@@ -40,8 +40,9 @@ cdef class FetchAcceptedResponse:
     high_watermark: int64_t
 
 
-@dataclass(frozen=True)
-class LogDivergedResponse:
+@cython.final
+@cython.dataclasses.dataclass(frozen=True)
+cdef class LogDivergedResponse:
     """The follower's log diverges from the leader's.
 
     Attributes:
@@ -49,19 +50,20 @@ class LogDivergedResponse:
         end_offset: the end of that epoch in the leader's log.
     """
 
-    leader_epoch: int
-    session: int
-    epoch: int
-    end_offset: int
+    leader_epoch: int64_t
+    session: int64_t
+    epoch: int64_t
+    end_offset: int64_t
 
 
-@dataclass(frozen=True)
-class LogStartAheadResponse:
+@cython.final
+@cython.dataclasses.dataclass(frozen=True)
+cdef class LogStartAheadResponse:
     """The leader's log starts after the follower's end. The follower has to drop its log and start there."""
 
-    leader_epoch: int
-    session: int
-    log_start: int
+    leader_epoch: int64_t
+    session: int64_t
+    log_start: int64_t
 
 
 class FenceReason(Enum):
@@ -75,13 +77,14 @@ class FenceReason(Enum):
     NOT_LEADING = "the receiver no longer leads the partition"
 
 
-@dataclass(frozen=True)
-class FetchFencedResponse:
+@cython.final
+@cython.dataclasses.dataclass(frozen=True)
+cdef class FetchFencedResponse:
     """The leader's rejection of a fetch position. `leader_epoch` is the epoch known to the responder."""
 
-    leader_epoch: int
-    session: int
-    reason: FenceReason
+    leader_epoch: int64_t
+    session: int64_t
+    reason: object  # a FenceReason
 
 
 @cython.final

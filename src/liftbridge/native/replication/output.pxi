@@ -27,14 +27,15 @@ cdef class LinkOutput:
         max_queued: the bytes that may wait for a server that keeps sending, but does not read.
     """
 
-    cdef readonly object queue
-    cdef object send_at_once, wake, lose, read_cycle
+    cdef readonly Deque queue
+    cdef object send_at_once, wake, lose
+    cdef ReadCycle read_cycle
     cdef double max_queued
     cdef list records, parts
     cdef size_t records_size, parts_size, queued_size
     cdef bint is_due, is_closed
 
-    def __init__(self, send_at_once, wake, lose, read_cycle, double max_queued):
+    def __init__(self, send_at_once, wake, lose, ReadCycle read_cycle, double max_queued):
         self.send_at_once = send_at_once
         self.wake = wake
         self.lose = lose

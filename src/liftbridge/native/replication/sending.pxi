@@ -20,7 +20,7 @@ cdef class BatchSenderBase
 
 @cython.final
 cdef class FetchSession:
-    """The latest fetch session of a partition on one link. It is the `receiver` of `partition`."""
+    """The latest fetch session of a partition on one link. It is the `fetch_session` of `partition`."""
 
     cdef readonly PartitionFollowerTrackerBase followers
     cdef readonly BatchSenderBase sender
@@ -30,14 +30,19 @@ cdef class FetchSession:
 
 
 cdef class LedPartitionRegistryBase:
-    """The links that have something to send in this read cycle. The base of `LedPartitionRegistry`."""
+    """The base of `LedPartitionRegistry`: the links that have something to send in this read cycle."""
 
-    cdef public object lease, read_cycle, now
+    cdef readonly Lease lease
+    cdef ReadCycle read_cycle
+    cdef readonly object now
     cdef public int64_t appended_bytes
     cdef readonly dict _awaiting_lease
     cdef dict due
 
-    def __cinit__(self):
+    def __init__(self, Lease lease, ReadCycle read_cycle, now):
+        self.lease = lease
+        self.read_cycle = read_cycle
+        self.now = now
         self.due = {}
         self._awaiting_lease = {}
 
@@ -62,23 +67,24 @@ cdef class LedPartitionRegistryBase:
 
 
 cdef class BatchSenderBase:
-    """Sends the batches of all partitions on one link. The base of `BatchSender`."""
+    """The base of `BatchSender`: sends the batches of all partitions on one link, if that needs no waiting."""
 
     cdef readonly LinkToFollowerBase link
     cdef readonly LedPartitionRegistryBase _led
-    cdef public object window
+    cdef readonly CatchUpWindow window
     cdef readonly dict held_back
     cdef public bint task_sleeps
     cdef dict unsent_watermarks  # the partitions whose new high watermark waits for the next frame
 
-    def __init__(self, LinkToFollowerBase link not None, LedPartitionRegistryBase led not None):
+    def __init__(self, LinkToFollowerBase link not None, LedPartitionRegistryBase led not None, CatchUpWindow window):
         self.link = link
         self._led = led
+        self.window = window
         self.held_back = {}
         self.unsent_watermarks = {}
 
     def on_fetch(self, LinkedPartition partition, FetchPosition fetch) -> None:
-        cdef FetchSession session = partition.receiver
+        cdef FetchSession session = partition.fetch_session
         if session is None or fetch.leader_epoch > session.followers.machine.epoch:
             self.on_first_fetch(partition, fetch)
         else:
@@ -125,7 +131,7 @@ cdef class BatchSenderBase:
             if not self.can_send():
                 break
             partition, size = turns.next()
-            if (session := partition.receiver) is None:
+            if (session := partition.fetch_session) is None:
                 turns.remove(partition)
                 continue
             sent = session.followers.send_at_once(session, size, reads)
@@ -154,19 +160,24 @@ cdef class BatchSenderBase:
 
 
 cdef class PartitionFollowerTrackerBase:
-    """The fetch sessions of one partition in one leader epoch. The base of `PartitionFollowerTracker`."""
+    """The base of `PartitionFollowerTracker`: the fetch sessions and commits of one partition in one leader epoch."""
 
     cdef readonly LedPartitionRegistryBase _led
     cdef readonly LeaderStateMachineBase machine
-    cdef readonly object partition, key, _reader
+    cdef readonly LedReplica partition
+    cdef readonly object key
+    cdef LogReader reader
     cdef readonly dict _sessions  # by `BatchSenderBase`
 
-    def __init__(self, LedPartitionRegistryBase led not None, partition, key, LeaderStateMachineBase machine not None):
+    def __init__(
+        self, LedPartitionRegistryBase led not None, LedReplica partition, LogReader reader, key,
+        LeaderStateMachineBase machine not None,
+    ):
         self._led = led
         self.partition = partition
         self.key = key
         self.machine = machine
-        self._reader = partition.log.reader
+        self.reader = reader
         self._sessions = {}
 
     def appended(self, int64_t size) -> None:
@@ -199,7 +210,7 @@ cdef class PartitionFollowerTrackerBase:
         place = self, progress.sent_offset, progress.sent_epoch, size
         try:
             if (read := reads.get(place)) is None:
-                read = reads[place] = self._reader.read_batches(progress.sent_offset, progress.sent_epoch, size, True)
+                read = reads[place] = self.reader.read_batches(progress.sent_offset, progress.sent_epoch, size, True)
             return self.send_batches(session, read[0], read[1])
         except (OSError, LogError):
             return NEEDS_TASK  # the task repeats the read and handles the error
@@ -233,9 +244,12 @@ cdef class PartitionFollowerTrackerBase:
             # The lease from the controller has expired. Acks are still safe if every replica that could be elected has
             # recently followed this leader, so refresh when each follower was last seen.
             self.record_live_links()
-            if self.partition.role.acks_wait:
+            if self.role().acks_wait:
                 self._led._awaiting_lease[self] = None
         return self.machine.acks(self._led.lease, now)
+
+    cdef inline LeaderRole role(self):
+        return self.partition.role
 
     cdef delay_watermark(self):
         cdef FetchSession session
@@ -254,7 +268,7 @@ cdef class PartitionFollowerTrackerBase:
         cdef double now = self._led.now()
         cdef FetchSession session = self._sessions.get(sender)
         cdef bint begins = session is None or session.number != fetch.session
-        answer = self.machine.handle_fetch(fetch, now)
+        cdef LeaderMessage answer = self.machine.handle_fetch(fetch, now)
         if begins:
             self.begin_session(sender, partition, fetch.session)
         elif sender.window.size:
@@ -277,13 +291,13 @@ cdef class PartitionFollowerTrackerBase:
         session.partition = partition
         session.number = number
         session.sent_high_watermark = NO_WATERMARK_SENT
-        self._sessions[sender] = partition.receiver = session
+        self._sessions[sender] = partition.fetch_session = session
 
     cpdef FetchSession end_session(self, BatchSenderBase sender):
         """Remove and return the fetch session on a link, or None if there is none."""
         cdef FetchSession session = self._sessions.pop(sender, None)
         if session is not None:
-            session.partition.receiver = None
+            session.partition.fetch_session = None
             sender.window.forget(self.key)
         return session
 
@@ -292,7 +306,7 @@ cdef class PartitionFollowerTrackerBase:
         cdef bint lacks_lease = now >= self._led.lease.until or self in self._led._awaiting_lease
         if self.machine.high_watermark != before:
             self.delay_watermark()
-        role = self.partition.role
+        role = self.role()
         if self.machine.high_watermark > self.partition.high_watermark or (lacks_lease and role.acks_wait):
             role.advanced()
 

@@ -104,7 +104,9 @@ class Call:
         window = WorkWindow(fixed_records=max_records)
         event = SimpleNamespace(is_set=False, set=lambda: None)
         self.ledger = ResponseQueueBase(self, self.member, window, float, event, event)
-        self.sender = PartitionFeedBase(self.ledger, self.owned, HEADER.SerializeToString(), max_bytes)
+        self.sender = PartitionFeedBase(
+            self.ledger, self.owned, Tenure.GRANTED, HEADER.SerializeToString(), max_bytes
+        )
         self.sender._last = -1
 
     def send_at_once(self, frame: bytes) -> bool:

@@ -35,7 +35,7 @@ from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import ConsumeResponse
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.group_member import BATCH_BYTES, RETRY_DELAY
-from liftbridge.protocol.group_partitions import OwnedPartition
+from liftbridge.protocol.group_partitions import OwnedPartition, Tenure
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.names import FROM_OLDEST
 from liftbridge.protocol.reader_state import STATE_HEADER, ReaderState
@@ -74,9 +74,8 @@ class PartitionFeed(PartitionFeedBase):
         streams: Sequence[str],
         only: SubscriptionFilter,
     ) -> None:
-        super().__init__(
-            responses, owned, header_of(ConsumeResponse.RECORDS, owned).SerializeToString(), BATCH_BYTES
-        )
+        fields = header_of(ConsumeResponse.RECORDS, owned).SerializeToString()
+        super().__init__(responses, owned, Tenure.GRANTED, fields, BATCH_BYTES)
         self.is_announced = False
         self._member = cluster.member
         self._cluster = cluster

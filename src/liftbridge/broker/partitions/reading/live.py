@@ -28,7 +28,10 @@ _NO_END = (1 << 63) - 1
 
 
 class LiveReader(LiveReaderBase):
-    """The reader of one subscription, which has to close it. With `replica`, a follower may serve it."""
+    """The reader of one subscription, which has to close it. With `replica`, a follower may serve it.
+
+    The base class sends the commits while the subscription's task sleeps in `follow`.
+    """
 
     __slots__ = ()
 
@@ -83,7 +86,10 @@ class LiveReader(LiveReaderBase):
 
 
 class LiveReaderSet(LiveReaderSetBase):
-    """The readers of one partition, for as long as it has any. A task in `tasks` sends reports."""
+    """The readers of one partition, for as long as it has any. A task in `tasks` sends reports.
+
+    The base class serves the sleeping readers after each commit. This class wakes their tasks.
+    """
 
     __slots__ = ("_is_reporting", "_report_queue", "_reported_at", "_tasks", "reader_count")
 

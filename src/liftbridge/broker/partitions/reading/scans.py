@@ -76,6 +76,8 @@ def scan_of(
 class FilteredScan(FilteredScanBase):
     """The read state of one subscription that has a filter.
 
+    The base class (`native/replication/delivery.pxi`) counts what each read has skipped.
+
     Attributes:
         only: the filter for reads of the log.
         search: reads the log with that filter.

@@ -59,6 +59,7 @@ from liftbridge.log import (
     SharedLogResources,
 )
 from liftbridge.log.counting import MessageCount, count_stored
+from liftbridge.log.reader import LogReader
 from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, ReplicaLogBase, copy_mark
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.util.containment import report_failure
@@ -109,6 +110,7 @@ class ReplicaLog(ReplicaLogBase):
         stream, metadata, settings: the current metadata, which `PartitionReplica` keeps up to date.
         space: the disk space monitor. Messages are refused while space is low. None disables the check.
         repaired: waits until a damaged offset is repaired, as `PartitionReplica.repaired` does.
+        reader: that of the open log, or None. Commits deliver messages through it.
         role: the current role, which only `PartitionReplica` replaces.
         active_at: the monotonic time of the last message or of the start of the leadership, in seconds.
         received: the times of the first and the latest message that this replica stored as the leader.
@@ -144,6 +146,7 @@ class ReplicaLog(ReplicaLogBase):
         "on_cleanable",
         "outdated",
         "problems",
+        "reader",
         "recorded",
         "removal_due_ns",
         "repaired",
@@ -193,6 +196,7 @@ class ReplicaLog(ReplicaLogBase):
         self.on_cleanable: Callable[[], None] | None = None
         self.recorded: int | None = self.high_watermark
         self._log: Log | None = None
+        self.reader: LogReader | None = None
         self._last_bounds: tuple[int, int] | None = None
         self._last_count: MessageCount | None = None
         self._last_size = 0
@@ -329,6 +333,7 @@ class ReplicaLog(ReplicaLogBase):
                 shared=self.services.log_resources,
             )
         )
+        self.reader = self._log.reader
         self._log.configure(self.settings.log)  # the settings may have changed in the meantime
         self._log.writer.on_segment_full = self.notify_cleaner
         self.sync_times.continue_at(self._log.next_offset)
@@ -399,7 +404,7 @@ class ReplicaLog(ReplicaLogBase):
         await idle()
         self.record_commit(is_complete=False)
         self._remember_contents(self)
-        self._log = None
+        self._log = self.reader = None
 
     async def close_log(self) -> None:
         """Sync and close the log, if it is open. Raises OSError and LogError."""
@@ -419,7 +424,7 @@ class ReplicaLog(ReplicaLogBase):
                 self._log.maintenance.copies_due_ns(self.metadata.purged),
             )
         self._remember_contents(self)
-        self._log = None
+        self._log = self.reader = None
 
     def on_messages_changed(self) -> None:
         """Invalidate cached frames, after existing messages were removed or replaced."""
