@@ -30,9 +30,12 @@ from collections.abc import Callable, Iterable
 import trio
 
 from liftbridge.broker.replication.followers import PartitionFollowerTracker
+from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionKey
 
 POLL_INTERVAL = 0.02
+# While some followers lag, how often the other partitions are checked for followers that could be elected.
+SCAN_INTERVAL = 0.5
 # Followers that confirm nothing for this long are given up. By default, they would report their leader as
 # stalled after the same time. A congested link can be busy for seconds with the batches of an ended session.
 STALL_TIMEOUT = 15.0
@@ -99,23 +102,33 @@ class Handover:
     async def wait_for_all_followers(self, led: Callable[[], Iterable[PartitionFollowerTracker]]) -> None:
         """Hand over the partitions that `led` returns to every follower that could be elected.
 
-        Returns when those followers have all acked messages, or have stalled.
+        Returns when those followers have all acked messages, or have stalled. Only a scan of all partitions
+        without a checkpoint can decide that, so it is repeated only when the result may have changed.
         """
         while True:
             self.set_partitions(followers for followers in led() if followers.awaited_successors())
-            lacking = sum(followers.lacking_acked() for followers in self._partitions)
-            if lacking != self._lacking:
-                self._lacking = lacking
-                self._progress_at = trio.current_time()
-            if not lacking:
+            lagging = [followers for followers in self._partitions if followers.lacking_acked()]
+            self._record_progress(sum(followers.lacking_acked() for followers in lagging))
+            if not lagging:
                 return
-            stalled_for = trio.current_time() - self._progress_at
-            if stalled_for >= STALL_TIMEOUT or (
-                stalled_for >= SHORT_STALL_TIMEOUT and self._has_successors()
-            ):
+            now = trio.current_time()
+            short_stall = self._progress_at + SHORT_STALL_TIMEOUT
+            stall = self._progress_at + STALL_TIMEOUT
+            if now >= stall or (now >= short_stall and self._has_successors()):
                 logger.warning(
                     "followers have stopped copying from this server, so the new leaders of its partitions "
                     "may lack messages that it has acked with the policy LEADER"
                 )
                 return
+            with trio.move_on_at(min(now + SCAN_INTERVAL, short_stall if now < short_stall else stall)):
+                await self._wait_caught_up(lagging)
+
+    async def _wait_caught_up(self, lagging: Iterable[PartitionFollowerTracker]) -> None:
+        while self._lacking:
             await trio.sleep(POLL_INTERVAL)
+            self._record_progress(sum([followers.lacking_acked() async for followers in in_slices(lagging)]))
+
+    def _record_progress(self, lacking: int) -> None:
+        if lacking != self._lacking:
+            self._lacking = lacking
+            self._progress_at = trio.current_time()
