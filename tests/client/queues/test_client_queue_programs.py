@@ -25,7 +25,8 @@ if sys.argv[3] == "gevent":
     from gevent import monkey
     monkey.patch_all()
 import json, logging, multiprocessing, os, time, anyio, liftbridge.client as lc, liftbridge.client.sync
-from liftbridge.client._queues import outcomes, sigterm, supervisor
+from liftbridge.client._queues import outcomes, supervisor
+from liftbridge.util import sigterm
 logging.basicConfig(level=logging.INFO, force=True)
 address, name, style, given = sys.argv[1:]
 settings = dict(group="g", grace=1, max_deliver=2, retry_delay=0.01) | json.loads(given)

@@ -29,6 +29,7 @@ OPTIONAL = {
     "compiled.py": {"liftbridge.native"},
     "responses.py": {"liftbridge.native"},
     "launcher.py": {"trio"},
+    "wakeup.py": {"trio"},
     "__init__.py": {"pytest"},
 }
 
@@ -49,7 +50,7 @@ import liftbridge
 from liftbridge.client import sync
 assert liftbridge.__file__.startswith(os.getcwd())
 for module in pkgutil.walk_packages(liftbridge.__path__, "liftbridge."):
-    if not any(word in module.name for word in ("table", "taskiq", "spans")):
+    if not any(word in module.name for word in ("table", "arrow", "taskiq", "spans")):
         importlib.import_module(module.name)
 
 sync.interrupt_on_sigterm()
