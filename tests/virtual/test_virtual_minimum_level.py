@@ -22,7 +22,7 @@ from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.journal import MetadataJournal
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, UnfenceBrokerOperation
-from liftbridge.core.metadata.model import StreamSettings
+from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation, FinishUpgradeOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.raft import EntryKind, RaftLogEntry, RaftMembership, encode_members
@@ -39,9 +39,10 @@ def create_old_cluster(cluster, *, level=7, supported=7, format_version=7):
     for node, name in enumerate(NAMES, 1):
         operations.append(RegisterBrokerOperation(name, uuid.uuid4(), feature_level=supported, node_id=node))
         operations.append(UnfenceBrokerOperation(name, len(operations) + 1))
+    synced = DurabilitySettings(min_isr=1, synced=True)
     placement = ReplicaPlacement(NAMES, "s3")
     operations.append(
-        CreateStreamOperation(STREAM, STREAM, "", uuid.uuid4(), 0, StreamSettings(), (placement,))
+        CreateStreamOperation(STREAM, STREAM, "", uuid.uuid4(), 0, StreamSettings(), (placement,), synced)
     )
     entries = [RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(RaftMembership(frozenset({1, 2, 3}))))]
     entries += [RaftLogEntry(n, 1, EntryKind.COMMAND, each.encode()) for n, each in enumerate(operations, 2)]
@@ -90,8 +91,9 @@ async def test_no_later_service_starts_without_a_majority(cluster):
 @scenario
 async def test_leases_of_a_silent_broker_expire_before_it_is_replaced(cluster):
     create_old_cluster(cluster)
-    cluster.start("s1")
-    cluster.start("s2")
+    for name in NAMES:
+        cluster.start(name)
+    cluster.kill("s3")
     await trio.sleep(SESSION)
     assert level_on(cluster, "s1") == level_on(cluster, "s2") == 7
     await cluster.wait_serving("s1", "s2")

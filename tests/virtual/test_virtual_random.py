@@ -128,8 +128,8 @@ async def test_random_faults(cluster):
         cluster.nats_cluster.grow()
     world.log(f"{size} servers and {len(cluster.nats_cluster.names)} of NATS, with {settings}")
     if upgrading:
-        # From 0.4.0, so that finishing it also enables the placement rules of level 6.
-        moments.create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", level=5)
+        # From the oldest release that can be upgraded while it runs.
+        moments.create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", level=8)
     elif world.choices.random() < 0.3:
         settings |= SEED
     await cluster.form(server_settings() | settings, size=size)

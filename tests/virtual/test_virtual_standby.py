@@ -11,7 +11,6 @@ from chaos.gaps import check_once_and_in_order
 from virtual_cluster import servers
 from virtual_cluster.calls import described, poll
 from virtual_cluster.faults import FAULTS
-from virtual_cluster.moments import create_unfinished_upgrade
 from virtual_cluster.nats_client import nats_subscriber
 from virtual_cluster.plain_stream import PLAIN
 from virtual_cluster.scenarios import scenario
@@ -108,12 +107,9 @@ async def test_leader_waits_for_the_only_listener_while_that_is_in_sync(cluster,
     assert await plain.finish() == []
 
 
-@pytest.mark.parametrize("upgrade", ["finished", "unfinished"])
 @pytest.mark.parametrize("listener", ["out-of-sync", "in-sync"])
 @scenario
-async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absence(cluster, listener, upgrade):
-    if upgrade == "unfinished":
-        create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
+async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absence(cluster, listener):
     plain = await flowing(cluster)
     async with cluster.client() as client:
         await client.cluster.reassign([Move(PLAIN, 0, (LEADER, "s3"))])
@@ -142,13 +138,10 @@ async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absenc
     assert await plain.finish(allow_gaps=True) == []
 
 
-@pytest.mark.parametrize("upgrade", ["finished", "unfinished"])
 @pytest.mark.parametrize("listener", ["out-of-sync", "in-sync"])
 @scenario
-async def test_skipped_message_does_not_follow_a_later_acked_one(cluster, listener, upgrade):
+async def test_skipped_message_does_not_follow_a_later_acked_one(cluster, listener):
     """No later plain message shows the listener that the log has gone past the one that it holds."""
-    if upgrade == "unfinished":
-        create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
     plain = await listening(cluster, nats_acks=True)
     async with cluster.client() as client:
         await client.cluster.reassign([Move(PLAIN, 0, (LEADER, "s3"))])

@@ -30,6 +30,7 @@ class FeatureLevel(IntEnum):
     LOG_COMPARISON = 2  # a replica that was down leads only after the logs have been compared
     DELETION_NOTES = 2  # the metadata keeps more than the UUID of a deleted stream
     TOMBSTONES = 2  # streams have the setting `compact_tombstones`
+    REVISIONS = 2  # a server notices that its directory is outdated, or that its cluster was replaced
     STREAM_EDITS = 3  # streams can be edited and purged
 
     # Release 0.3.0.
@@ -40,7 +41,6 @@ class FeatureLevel(IntEnum):
     SEVERAL_SUBJECTS = 4
     MEMBER_INSTANCES = 4  # a consumer can replace a member with the same id
     RETURNING_BROKERS = 4  # a removed broker can register again
-    PAUSED_REPLICATION = 4  # the replicas of paused partitions stay in sync
 
     # Release 0.4.0.
     EXPLICIT_UPGRADE = 5  # only `FinishUpgradeOperation` raises the level, and directories have a format

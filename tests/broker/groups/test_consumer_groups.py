@@ -246,7 +246,7 @@ async def test_reported_coordinator_is_replaced_once(controller, groups, monkeyp
 
 @pytest.fixture
 def unfinished_upgrade(monkeypatch):
-    monkeypatch.setattr(ClusterState, "usable_level", FeatureLevel.GROUPS - 1)
+    monkeypatch.setattr(ClusterState, "in_effect", lambda _, level: level < FeatureLevel.GROUPS)
 
 
 async def test_other_operations_run_between_single_joins(controller, groups, unfinished_upgrade):

@@ -24,6 +24,7 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBrokerOperation,
 )
 from liftbridge.core.metadata.health import ServerHealth
+from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.core.raft import (
     EntryKind,
     RaftLogEntry,
@@ -33,6 +34,7 @@ from liftbridge.core.raft import (
     encode_members,
     encode_message,
 )
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 NOW = 1_700_000_000_000_000_000
 OPTIONS = RaftNodeOptions(retained_entries=8)
@@ -66,7 +68,8 @@ class Controllers:
         path = self.directory / f"node{name}"
         data = DataDirectory.open(path, f"node{name}")
         members = RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(RaftMembership(frozenset(voters))))
-        MetadataJournal.create(path / METADATA_DIRECTORY, CLUSTER, name, entries=[members]).close()
+        level = RaftLogEntry(2, 1, EntryKind.COMMAND, FinishUpgradeOperation(FeatureLevel.CURRENT).encode())
+        MetadataJournal.create(path / METADATA_DIRECTORY, CLUSTER, name, entries=[members, level]).close()
         data.close()
 
     def create_joining(self, name: int) -> None:
@@ -81,7 +84,12 @@ class Controllers:
         controller = self.running[name]
         node = controller.consensus.core.node_id
         record = RegisterBrokerOperation(
-            f"node{name}", uuid.UUID(int=incarnation), node_id=node, ended=ShutdownKind.CLEAN, **changes
+            f"node{name}",
+            uuid.UUID(int=incarnation),
+            node_id=node,
+            ended=ShutdownKind.CLEAN,
+            feature_level=FeatureLevel.CURRENT,
+            **changes,
         )
         registration = BrokerRegistrationTask(controller, record, ServerHealth())
         scope = self._scopes[name]

@@ -13,13 +13,10 @@ import ssl
 from pathlib import Path
 
 import pytest
-import released
 from calls import TIMEOUT, create, publish, subscribe, take, until
 from harness import Nats, Server, freeze
-from operating import Operator
 from prometheus_client.parser import text_string_to_metric_families
 from secured import Files
-from servers import Servers, described
 
 from liftbridge.proto import api_pb2
 
@@ -173,29 +170,6 @@ def received(server: Server, labels: str = "{partition=0,stream=orders}") -> tup
     found = metrics(server)
     one = found[f"liftbridge_partition_messages_received_total{labels}"]
     return one, found["liftbridge_messages_received_total{}"]
-
-
-@pytest.mark.long
-@pytest.mark.timeout(900)  # the released version may have to be built first
-def test_paused_partitions_count_as_in_the_status_during_an_upgrade(tmp_path):
-    """Released servers do not fill replicas of paused partitions, so a missing one is no problem yet."""
-    servers = Servers(tmp_path, 3)
-    old, new, _ = servers.all
-    new.config["http.listen"] = "127.0.0.1:0"
-    old.environment = released.environment()
-    missing = "liftbridge_cluster_partitions{trouble=under_replicated}"
-    with servers:
-        api = new.api()
-        create(api, "orders", replicationFactor=3)
-        api.PauseStream(api_pb2.PauseStreamRequest(name="orders"), timeout=TIMEOUT)
-        servers[2].kill()
-        until(lambda: len(described(api, "orders").isr) == 2)
-        assert Operator(new).Status().under_replicated == metrics(new)[missing] == 0
-        old.stop()
-        old.environment = {}
-        old.start()
-        until(lambda: Operator(new).Status().under_replicated == 1)
-        until(lambda: metrics(new)[missing] == 1)
 
 
 def test_counters_do_not_fall(server):

@@ -10,7 +10,7 @@ from datetime import timedelta
 
 import pytest
 import released
-from calls import TIMEOUT
+from calls import TIMEOUT, fresh
 from cli_support import cli
 from harness import Server
 from operating import Operator
@@ -49,6 +49,15 @@ def values(client, stream):
         return [message.value for message in messages]
 
 
+def awaits_finish(client):
+    """Whether a feature of this release is refused because the upgrade is not finished."""
+    try:
+        client.create_stream(fresh(), durability="replicated")
+    except RpcError as error:
+        return "`liftbridge cluster upgrade finish` does that" in str(error)
+    return False
+
+
 def test_new_cluster_has_nothing_to_finish_and_keeps_old_releases_out(tmp_path):
     with Server(tmp_path) as server:
         assert f"runs version {__version__}; all features are on" in cli(server, "cluster", "status").out
@@ -60,7 +69,7 @@ def test_new_cluster_has_nothing_to_finish_and_keeps_old_releases_out(tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("version", soak(["0.1.0"], ["0.1.0", "0.2.0"]))
+@pytest.mark.parametrize("version", soak(["0.7.0"], released.ROLLING))
 def test_ordinary_traffic_leaves_the_way_back_open(tmp_path, version):
     with started_with(tmp_path, version) as (server, client):
         restart(server)
@@ -77,7 +86,7 @@ def test_ordinary_traffic_leaves_the_way_back_open(tmp_path, version):
             next(consumer)
         status = cli(server, "cluster", "status").out
         assert f"rollback to version {version} is still possible" in status
-        assert "The upgrade finishes at" in status and "exactly-once publishing" in status
+        assert "The upgrade finishes at" in status and "the durability replicated" in status
         server.kill()
         server.environment = released.environment(released.RELEASES[version])
         server.start()
@@ -86,15 +95,9 @@ def test_ordinary_traffic_leaves_the_way_back_open(tmp_path, version):
 
 
 def test_request_for_a_new_feature_is_refused_until_the_upgrade_is_finished(tmp_path):
-    with started_with(tmp_path, "0.2.0") as (server, client):
+    with started_with(tmp_path, "0.7.0") as (server, client):
         restart(server)
-        with pytest.raises(RpcError, match="`liftbridge cluster upgrade finish` does that"):
-            client.create_stream("two", ["a", "b"])
-        with (
-            pytest.raises(RpcError, match="has to be finished for work queues"),
-            client.queue("s", group="q") as jobs,
-        ):
-            next(jobs)
+        assert awaits_finish(client)
         cli(server, "stream", "copy", "s", "copy")
         assert "is held" in cli(server, "cluster", "upgrade", "hold").out
         server.config["clustering.upgrade.finish.delay"] = "100ms"
@@ -103,15 +106,14 @@ def test_request_for_a_new_feature_is_refused_until_the_upgrade_is_finished(tmp_
         (document,) = cli(server, "cluster", "status", "--json").documents
         assert (document["upgrade"]["held"], document["upgrade"]["finish_time"]) == (True, None)
         del server.config["clustering.upgrade.finish.delay"]
-        restart(server, "0.2.0")
+        restart(server, "0.7.0")
         restart(server)
         assert client.cluster.status().upgrade.held
         client.cluster.finish_upgrade()
-        with Worker(server.api(), "s"):
-            pass
+        assert not awaits_finish(client)
         assert client.cluster.status().upgrade.finished
         server.kill()
-        released.assert_refuses(server, "0.2.0")
+        released.assert_refuses(server, "0.7.0")
 
 
 def test_upgrade_finishes_by_itself_and_an_open_publisher_begins_to_number(tmp_path):
@@ -129,30 +131,29 @@ def test_upgrade_finishes_by_itself_and_an_open_publisher_begins_to_number(tmp_p
             return "producer=" in cli(None, "log", "dump", str(segment.parent)).out
 
         until(is_numbered)
-        assert client.cluster.status().upgrade.finished
+        until(lambda: client.cluster.status().upgrade.finished)
 
 
-def test_directory_of_0_3_keeps_out_the_releases_before_it(tmp_path):
-    """0.3.0 has written producer numbers and message ids, and nothing that stops 0.2.0."""
+def test_directory_of_0_3_keeps_out_the_releases_before_0_7(tmp_path):
     with started_with(tmp_path, "0.3.0") as (server, client):
         restart(server)
         server.kill()
-        for version in ("0.1.0", "0.2.0"):
+        for version in released.RELEASES.keys() - released.ROLLING:
             released.assert_refuses(server, version)
-        server.environment = released.environment(released.RELEASES["0.3.0"])
+        server.environment = released.environment(released.RELEASES["0.7.0"])
         server.start()
         assert values(client, "s") == [b"before"]
 
 
 def test_work_queue_of_0_3_continues_after_a_rollback(tmp_path):
     with started_with(tmp_path, "0.3.0") as (server, client):
-        for offset, version in enumerate((None, "0.3.0", None)):
+        for offset, version in enumerate((None, "0.7.0", None)):
             with Worker(server.api(), "s") as worker:
                 assert worker.offsets(1) == [offset]
                 worker.settle(done=[offset])
             client.publish("s", b"next")
             restart(server, version)
-        assert client.cluster.status().upgrade.rollback_version == "0.3.0"
+        assert client.cluster.status().upgrade.rollback_version == "0.7.0"
 
 
 def test_copy_and_restore_of_a_queue_leave_the_way_back_open(tmp_path):
@@ -163,24 +164,20 @@ def test_copy_and_restore_of_a_queue_leave_the_way_back_open(tmp_path):
         restart(server)
         cli(server, "backup", "s", "-o", backup)
         for command in (["restore", backup, "--as", "restored"], ["stream", "copy", "s", "copy"]):
-            said = cli(server, *command).err
-            assert "are left out" in said and "`liftbridge cluster upgrade finish`" in said
-        restart(server, "0.3.0")
+            assert "left out" not in cli(server, *command).err
+        restart(server, "0.7.0")
         assert values(client, "copy") == values(client, "restored") == [b"before"]
-        restart(server)
-        client.cluster.finish_upgrade()
-        assert "left out" not in cli(server, "restore", backup, "--as", "whole").err
 
 
 def test_hold_in_a_mixed_cluster_and_finish_without_a_server(tmp_path):
     servers = Servers(tmp_path, 3)
     for server in servers.all:
-        server.environment = released.environment(released.RELEASES["0.2.0"])
+        server.environment = released.environment(released.RELEASES["0.7.0"])
     first, second, third = servers.all
     with servers, sync.connect(first.address) as client:
         restart(third)
         assert "s0 and s1 run an older version" in cli(third, "cluster", "upgrade", "hold").out
-        assert f"0.2.0 on s0 and s1; {__version__} on s2" in cli(third, "cluster", "status", "--wait").out
+        assert f"0.7.0 on s0 and s1; {__version__} on s2" in cli(third, "cluster", "status", "--wait").out
         assert "older release" in cli(third, "cluster", "upgrade", "finish", status=1).err
         restart(first)
         # It copies the hold only once, when the last server is upgraded, and needs its link to s2 by then.
@@ -189,20 +186,19 @@ def test_hold_in_a_mixed_cluster_and_finish_without_a_server(tmp_path):
         restart(second)
         first.wait_log("all servers run")
         assert third.stop() == 0
-        with pytest.raises(RpcError, match="has to be finished"):
-            client.create_stream("two", ["a", "b"])
+        assert awaits_finish(client)
         until(lambda: client.cluster.status().broker("s2").state.value == "fenced")
         cli(first, "cluster", "upgrade", "finish")
-        client.create_stream("two", ["a", "b"])
+        assert not awaits_finish(client)
         third.start()
         third.kill()
-        released.assert_refuses(third, "0.2.0")
+        released.assert_refuses(third, "0.7.0")
 
 
 def test_only_an_operator_finishes_while_a_server_is_down(tmp_path):
     servers = Servers(tmp_path, 2)
     for server in servers.all:
-        server.environment = released.environment(released.RELEASES["0.2.0"])
+        server.environment = released.environment(released.RELEASES["0.7.0"])
     first, second = servers.all
     with servers, sync.connect(first.address) as client:
         restart(second)
@@ -210,70 +206,44 @@ def test_only_an_operator_finishes_while_a_server_is_down(tmp_path):
         for server in servers.all:
             server.config["clustering.upgrade.finish.delay"] = "100ms"
         restart(first)
-        with pytest.raises(RpcError, match="has to be finished"):
-            client.create_stream("two", ["a", "b"])
-        assert client.cluster.status().upgrade.rollback_version == "0.2.0"
+        assert awaits_finish(client)
+        assert client.cluster.status().upgrade.rollback_version == "0.7.0"
         second.start()
         until(lambda: client.cluster.status().upgrade.finished)
 
 
-def test_keyed_streams_wait_for_the_end_of_the_upgrade_and_a_rollback_keeps_the_hold(tmp_path):
+def test_features_of_0_7_work_during_the_upgrade_and_a_rollback_keeps_the_hold(tmp_path):
     backup = str(tmp_path / "s.backup")
     with started_with(tmp_path, "0.4.0") as (server, client):
         restart(server)
         said = cli(server, "cluster", "upgrade", "hold").out
-        assert (
-            "; keyed streams; giving up lost messages on all replicas, erasing keys, ordered queues;" in said
-        )
-        for command in (
-            ["create", "orders", "--keyed"],
-            ["create", "orders", "--subject", "a.*,b.*", "--key-from-subject", "2"],
-            ["edit", "s", "--keyed"],
-        ):
-            assert "`liftbridge cluster upgrade finish`" in cli(server, "stream", *command, status=1).err
-        # What 0.4.0 has introduced keeps working.
+        assert "; skipping a message for a group; the durability replicated" in said
+        cli(server, "stream", "create", "orders", "--keyed")
+        client.append("orders", b"key", [b"placed"])
         client.create_stream("plain", nats_plain=True)
         with Worker(server.api(), "s") as worker:
             worker.settle(done=worker.offsets(1))
         cli(server, "backup", "s", "-o", backup)
         assert "left out" not in cli(server, "restore", backup, "--as", "restored").err
 
-        restart(server, "0.4.0")
+        restart(server, "0.7.0")
+        assert [each.value for each in client.history("orders", b"key")] == [b"placed"]
         cli(server, "restore", backup, "--as", "again")
         assert values(client, "s") == values(client, "restored") == values(client, "again") == [b"before"]
         restart(server)
         upgrade = client.cluster.status().upgrade
-        assert (upgrade.held, upgrade.feature_level, upgrade.rollback_version) == (True, 5, "0.4.0")
-
-        cli(server, "cluster", "upgrade", "finish")
-        cli(server, "stream", "create", "orders", "--keyed")
-        until(lambda: not list(server.data_dir.glob("upgrade*")))
-        server.kill()
-        released.assert_refuses(server, "0.4.0")
-
-
-def test_keyed_streams_of_0_5_work_during_the_upgrade_and_a_rollback_keeps_the_hold(tmp_path):
-    with started_with(tmp_path, "0.5.0") as (server, client):
-        restart(server)
-        client.cluster.hold_upgrade()
-        cli(server, "stream", "create", "orders", "--keyed")
-        client.append("orders", b"key", [b"placed"])
-
-        restart(server, "0.5.0")
-        assert [each.value for each in client.history("orders", b"key")] == [b"placed"]
-        restart(server)
-        upgrade = client.cluster.status().upgrade
-        assert (upgrade.held, upgrade.feature_level, upgrade.rollback_version) == (True, 6, "0.5.0")
+        assert (upgrade.held, upgrade.feature_level, upgrade.rollback_version) == (True, 8, "0.7.0")
         assert list(upgrade.disabled) == [
-            "the agreed removal of tombstones and expired messages",
-            "producer numbers with PARTITION_BY_KEY, listening for messages that another stream acks",
             "keeping the partitions of a broken Consume call for its timeout, committing without a slow or "
             "full server",
-            "giving up lost messages on all replicas, erasing keys, ordered queues",
-            "the agreed handover in consumer groups, the Consume call",
             "skipping a message for a group",
             "the durability replicated",
         ]
+
+        cli(server, "cluster", "upgrade", "finish")
+        until(lambda: not list(server.data_dir.glob("upgrade*")))
+        server.kill()
+        released.assert_refuses(server, "0.7.0")
 
 
 @pytest.mark.parametrize(
@@ -286,11 +256,12 @@ def test_hold_of_an_earlier_upgrade_also_holds_the_next(tmp_path, holder, level)
         client.cluster.hold_upgrade()
         restart(server)
         upgrade = client.cluster.status().upgrade
-        assert (upgrade.held, upgrade.rollback_version) == (True, "0.3.0")
-        # This is what that release leaves if it is killed while it finishes its upgrade.
-        (server.data_dir / "format").write_text(f"{level}\n{holder}\n")
-        restart(server)
-        assert client.cluster.status().upgrade.rollback_version == holder
+        assert (upgrade.held, upgrade.rollback_version) == (True, "0.7.0")
+        if level > FeatureLevel.MINIMUM:
+            # This is what that release leaves if it is killed while it finishes its upgrade.
+            (server.data_dir / "format").write_text(f"{level}\n{holder}\n")
+            restart(server)
+            assert client.cluster.status().upgrade.rollback_version == holder
 
 
 def test_server_of_the_last_release_does_not_make_the_upgrade_look_finished(tmp_path):

@@ -101,7 +101,7 @@ def test_status_names_partitions_at_risk_and_rebalance_repairs_them(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)  # the released version may have to be built first
-def test_zones_work_during_an_upgrade_and_machines_after_it(tmp_path):
+def test_zones_and_machines_work_during_an_upgrade(tmp_path):
     def restart(server, environment, zone):
         assert server.stop() == 0
         server.environment = environment
@@ -114,21 +114,21 @@ def test_zones_work_during_an_upgrade_and_machines_after_it(tmp_path):
         found = sorted(Operator(server).Status().brokers, key=lambda each: each.id)
         return "".join(each.rack or "-" for each in found), {bool(each.machine) for each in found}
 
-    old = released.environment("6590698")
+    old = released.environment(released.RELEASES["0.7.0"])
     servers = Servers(tmp_path, 4, MIN_ISR | NO_FAILOVER | {"clustering.raft.snapshot.threshold": 1})
     for server in servers.all:
         server.environment = old
     with servers:
         for server, zone in zip(servers.all[1:], "aab", strict=True):
             restart(server, {}, zone)
-        assert [reported(each) for each in servers.all] == [("-aab", {False})] * 4
+        assert [reported(each) for each in servers.all] == [("-aab", {True})] * 4
         cli(servers[1], "stream", "create", "orders", "--partitions", "4", "--replication-factor", "3")
         restart(servers[0], {}, "c")
         assert zones_of_replicas(servers, "orders") == {"abc"}
         wait_safe(servers)
 
         restart(servers[1], old, "")
-        assert [reported(each) for each in servers.all] == [("c-ab", {False})] * 4
+        assert [reported(each) for each in servers.all] == [("c-ab", {True})] * 4
         restart(servers[1], {}, "a")
         cli(servers[1], "cluster", "upgrade", "finish")
         until(lambda: [reported(each) for each in servers.all] == [("caab", {True})] * 4)

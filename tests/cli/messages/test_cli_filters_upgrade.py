@@ -44,7 +44,7 @@ def test_data_stays_searchable_after_an_upgrade_and_back(tmp_path, monkeypatch, 
                 client.create_stream(name, segment_max_bytes=300_000, **settings)
                 for first in range(0, len(keys), 20):
                     publish(client, name, [Outgoing(value(4000), key) for key in keys[first : first + 20]])
-        for environment in (KEY, old, KEY):
+        for environment in (KEY, {**released.environment(released.RELEASES["0.7.0"]), **KEY}, KEY):
             assert server.stop() == 0
             server.environment = environment
             server.start()
@@ -58,11 +58,14 @@ def test_data_stays_searchable_after_an_upgrade_and_back(tmp_path, monkeypatch, 
     assert "unknown" not in cli(None, "log", "verify", str(tmp_path / "data"), **KEY).out
 
 
-@pytest.mark.parametrize("commit", ["b2ea1f6", "820495f"])
-def test_old_and_new_leaders_give_the_same_answers(tmp_path, commit):
+@pytest.mark.parametrize(
+    ("commit", "is_mixed"), [("b2ea1f6", False), ("820495f", False), (released.RELEASES["0.7.0"], True)]
+)
+def test_old_and_new_leaders_give_the_same_answers(tmp_path, commit, is_mixed):
     servers = Servers(tmp_path, 2)
     old, new = servers.all
     old.environment = released.environment(commit)
+    new.environment = {} if is_mixed else old.environment
     with servers, sync.connect(old.address, new.address) as client:
         client.create_stream("orders", partitions=2, replication_factor=2)
         for number, leader in enumerate(servers.all):

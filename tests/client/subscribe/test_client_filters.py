@@ -174,7 +174,7 @@ def test_a_subscription_continues_across_an_upgrade_and_back(tmp_path):
     servers = Servers(tmp_path, 2)
     old, new = servers.all
     new.config["clustering.session.timeout"] = "10s"
-    old.environment = released.environment("820495f")
+    old.environment = released.environment(released.RELEASES["0.7.0"])
     with servers, sync.connect(*(each.address for each in servers.all)) as client:
         name = create(client, replication_factor=2)
         with client.subscribe(name, 0, start=0, keys=[b"k"]) as messages:

@@ -14,6 +14,7 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBrokerOperation,
     UnregisterBrokerOperation,
 )
+from liftbridge.core.metadata.features import step_to_minimum
 from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
 from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, MirrorRecord, MirrorSyncState, StreamSettings
 from liftbridge.core.metadata.operations import (
@@ -140,12 +141,13 @@ def test_setting_unknown_to_an_older_broker_is_refused():
 
 
 def test_deletion_index_is_kept_when_every_broker_supports_it():
-    """Until then, deletions use the old format, and stored indexes stay unchanged."""
     noted = DeleteStreamOperation("s", uuid.UUID(int=1), noted=True)
-    for levels, known in [({"a": 2, "b": 1}, False), ({"a": 2, "b": 2}, True)]:
-        state = cluster(**levels)
-        assert state.permits(noted) is known
     refuses(cluster(a=2, b=1), noted, "broker 'b' runs a version")
+
+
+def inherited_level(state: ClusterState) -> int:
+    """Return the level that earlier releases use until their upgrade is finished."""
+    return internal_pb2.ClusterSnapshot.FromString(state.snapshot()).inherited_level
 
 
 def upgrade(state: ClusterState, broker: str, level: int) -> None:
@@ -155,7 +157,7 @@ def upgrade(state: ClusterState, broker: str, level: int) -> None:
 
 
 @pytest.mark.parametrize("previous", [1, 3, 4])
-def test_only_the_level_of_the_previous_release_is_usable_until_the_upgrade_is_finished(previous):
+def test_level_of_the_previous_release_is_recorded_until_the_upgrade_is_finished(previous):
     state = cluster(a=previous, b=previous)
     finish = decode(FinishUpgradeOperation(FeatureLevel.CURRENT).encode())
     upgrade(state, "a", FeatureLevel.CURRENT)
@@ -164,10 +166,9 @@ def test_only_the_level_of_the_previous_release_is_usable_until_the_upgrade_is_f
     upgraded = state.applied_index
     upgrade(state, "a", FeatureLevel.CURRENT)  # a restart
     for each in (copy_of(state), state):
-        assert (each.usable_level, each.upgraded_index, each.in_effect(1)) == (previous, upgraded, False)
-        assert each.permits(JoinGroupOperation("g", "c", ("s",), "a", "instance")) is (previous == 4)
+        assert (inherited_level(each), each.upgraded_index, each.in_effect(1)) == (previous, upgraded, False)
         apply(each, finish)
-        assert each.in_effect(FeatureLevel.CURRENT) and each.usable_level == FeatureLevel.CURRENT
+        assert each.in_effect(FeatureLevel.CURRENT)
         refuses(
             each, RegisterBrokerOperation("b", uuid.uuid4(), feature_level=previous), "uses feature level"
         )
@@ -179,7 +180,7 @@ def test_cluster_that_began_at_level_5_stays_there_whichever_server_registers_fi
     apply(state, FinishUpgradeOperation(5))
     for broker, level in ("a", first), ("b", 5), ("a", FeatureLevel.CURRENT), ("b", FeatureLevel.CURRENT):
         upgrade(state, broker, level)
-        assert state.usable_level == 5
+        assert state.feature_level == 5
     assert state.upgraded_index == state.applied_index
 
 
@@ -201,11 +202,47 @@ def test_upgrade_after_a_rollback_is_a_new_one():
     state = cluster(a=3)
     for level in (FeatureLevel.CURRENT, 3, FeatureLevel.CURRENT):
         upgrade(state, "a", level)
-    assert (state.usable_level, state.upgraded_index) == (3, state.applied_index)
+    assert (inherited_level(state), state.upgraded_index) == (3, state.applied_index)
 
 
 def test_removal_of_the_last_old_broker_does_not_finish_the_upgrade():
     state = cluster(a=3, b=3)
     upgrade(state, "a", FeatureLevel.CURRENT)
     apply(state, UnregisterBrokerOperation("b", state.brokers["b"].epoch))
-    assert (state.usable_level, state.upgraded_index) == (3, state.applied_index)
+    assert (inherited_level(state), state.upgraded_index) == (3, state.applied_index)
+
+
+@pytest.mark.parametrize("level", range(FeatureLevel.MINIMUM))
+def test_steps_reach_exactly_the_minimum_level_and_keep_every_replica_eligible(level):
+    state = cluster(a=level, b=FeatureLevel.CURRENT, gone=level, removed=level)
+    apply(state, UnregisterBrokerOperation("removed", state.brokers["removed"].epoch))
+    apply(state, create("s", partitions=(ReplicaPlacement(("gone", "a"), "gone"),)))
+    before = dict(state.brokers)
+    while not state.in_effect(FeatureLevel.MINIMUM):
+        apply(state, decode(step_to_minimum(state.brokers.values(), uuid.uuid4()).encode()))
+    assert state.feature_level == FeatureLevel.MINIMUM
+    assert (state.brokers["b"], state.brokers["removed"]) == (before["b"], before["removed"])
+    partition = state.partition("s", 0)
+    assert (partition.leader, set(partition.elr), partition.unclean_epoch) == ("", {"gone", "a"}, 0)
+    refuses(state, RegisterBrokerOperation("gone", uuid.uuid4(), feature_level=level), "uses feature level 8")
+    refuses(state, FinishUpgradeOperation(FeatureLevel.CURRENT), "broker 'a' runs a version")
+
+
+STREAM_ID = uuid.UUID(int=1)
+PLAIN = StreamSettings(nats_plain=True)
+
+
+@pytest.mark.parametrize(
+    ("operation", "level"),
+    [
+        (create("s", settings=PLAIN), 5),
+        (create("s", settings=PLAIN, more_subjects=("t",)), 4),
+        (create("s", settings=PLAIN, mirror=MirrorRecord("source", "s", 1)), 4),
+        (EditStreamOperation("s", STREAM_ID, StreamSettings()), 3),
+        (EditStreamOperation("s", STREAM_ID, PLAIN), 5),
+        (EditStreamOperation("s", STREAM_ID, PLAIN, add_subjects=("t",)), 4),
+        (EditStreamOperation("s", STREAM_ID, PLAIN, key_fence=1), 7),
+    ],
+)
+def test_levels_stay_as_released_even_where_a_setting_does_not_count(operation, level):
+    assert operation.level == level

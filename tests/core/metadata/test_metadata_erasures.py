@@ -21,7 +21,6 @@ from liftbridge.core.metadata.erasures import (
     has_room_for_keys,
     revision,
 )
-from liftbridge.core.metadata.features import ERASED_IDS_LEVEL
 from liftbridge.core.metadata.model import ErasedOffsetList
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation, GiveUpOffsetsOperation
 from liftbridge.protocol.feature_levels import FeatureLevel
@@ -69,7 +68,7 @@ def test_ids_are_kept_as_long_as_their_erasures():
     operation = EraseMessagesOperation(
         "orders", STREAM, 1, (3, 4), epoch, ids=(known, ERASED_ID.pack(9, 1, 2, 3), b"?")
     )
-    assert operation.level == ERASED_IDS_LEVEL
+    assert operation.level == FeatureLevel.ERASED_IDS
     apply(state, operation)
     assert erase(state, [5]).ids == (known,)
     assert copy_of(state).streams == state.streams

@@ -20,7 +20,6 @@ from liftbridge.core.metadata.broker_operations import (
     SetMaintenanceFlagOperation,
     UnfenceBrokerOperation,
 )
-from liftbridge.core.metadata.features import TOPOLOGY_LEVEL
 from liftbridge.core.metadata.model import DurabilitySettings
 from liftbridge.core.metadata.moves import (
     PlannedReplicaMove,
@@ -209,7 +208,7 @@ def test_repeated_registration_changes_only_machine_and_fitness():
 
 
 def test_open_upgrade_stores_only_what_earlier_releases_know():
-    record = Cluster("a1", unfit="a1", level=TOPOLOGY_LEVEL - 1).state.brokers["a1"]
+    record = Cluster("a1", unfit="a1", level=FeatureLevel.TOPOLOGY - 1).state.brokers["a1"]
     assert (record.zone, record.machine, record.unfit) == ("a", "", False)
 
 

@@ -1,4 +1,4 @@
-"""Batches in a cluster with a server of 0.5.0 and one with a low request limit, also behind proxies."""
+"""Batches in a cluster with a server of 0.7.0 and one with a low request limit, also behind proxies."""
 
 import grpc
 import pytest
@@ -34,7 +34,7 @@ def _servers(tmp_path_factory, port):
     fix_ports(servers.all)
     servers.named(STRICT).config["limits.request.max.bytes"] = 20_000
     for server in servers.all:
-        server.environment = released.environment(released.RELEASES["0.5.0"])
+        server.environment = released.environment(released.RELEASES["0.7.0"])
     with servers:
         for name in (STRICT, CURRENT):
             servers.named(name).stop()
@@ -104,8 +104,21 @@ def test_publisher_works_behind_a_proxy_that_admits_only_older_methods(servers, 
         check_publisher(servers, address)
 
 
-def test_refusal_stays_definite_after_a_fallback(servers):
-    server = servers.named(RELEASED)
+@pytest.fixture(name="without_batches", scope="module")
+def _without_batches(tmp_path_factory):
+    servers = Servers(tmp_path_factory.mktemp("without_batches"), 1)
+    servers[0].environment = released.environment(released.RELEASES["0.5.0"])
+    with servers:
+        yield servers
+
+
+def test_publisher_works_with_a_server_without_batches(without_batches, caplog):
+    check_publisher(without_batches, without_batches[0].address)
+    assert not caplog.messages
+
+
+def test_refusal_stays_definite_after_a_fallback(without_batches):
+    server = without_batches[0]
     stream = create(api := server.api())
     api.SetStreamReadonly(api_pb2.SetStreamReadonlyRequest(name=stream, readonly=True), timeout=TIMEOUT)
     with refused(grpc.StatusCode.UNIMPLEMENTED):

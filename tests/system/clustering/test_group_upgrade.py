@@ -138,7 +138,7 @@ class Work:
 @pytest.mark.soak
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_groups_continue_through_a_rolling_upgrade(tmp_path):
-    before = released.environment()
+    before = released.environment(released.RELEASES["0.7.0"])
     servers = Servers(tmp_path, 3, {"cursors.stream.partitions": 1})
     for server in servers.all:
         server.environment = before
@@ -172,27 +172,3 @@ def test_groups_continue_through_a_rolling_upgrade(tmp_path):
         work.check()
         again.leave()
         old.leave()
-
-
-@pytest.mark.timeout(900)  # the released version may have to be built first
-def test_first_upgraded_server_creates_the_cursors_stream(tmp_path):
-    """Servers of the released version do not create it by default, but become its replicas."""
-    servers = Servers(tmp_path, 2)
-    servers[0].environment = released.environment()
-    for server in servers.all:
-        del server.config["cursors.stream.partitions"]
-    with servers:
-        until(lambda: len(described(servers[0].api(), "__cursors").isr) == 2)
-        create(servers.any_api(), "s")
-        leader = servers.leader_of("__cursors")
-        request = api_pb2.SetCursorRequest(stream="s", cursorId="__group:g", offset=0)
-        leader.api().SetCursor(request, timeout=TIMEOUT)
-        found = Operator(servers[1]).DescribeGroups()
-        if leader is servers[0]:
-            assert "s0, which leads" in found.incomplete
-        else:
-            assert [group.group for group in found.groups] == ["g"]
-        assert servers[0].stop() == 0
-        servers[0].environment = {}
-        servers[0].start()
-        until(lambda: [group.group for group in Operator(servers[0]).DescribeGroups().groups] == ["g"])

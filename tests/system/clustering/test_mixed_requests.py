@@ -28,13 +28,12 @@ class SecuredServers(Servers):
         return sync.connect(server.address, tls=self.access.context, token=self.access.token)
 
 
-# The refusals of 0.4.0 have no reason, so the current server has to derive it.
-@pytest.fixture(scope="module", params=["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+@pytest.fixture(scope="module", params=released.ROLLING)
 def servers(request, tmp_path_factory):
     """The first server runs the release and is the controller."""
     directory = tmp_path_factory.mktemp("mixed")
     files = Files(directory / "files")
-    resources = ("*", "__cursors", "compacted", *NAMES, *(f"{name}.dead" for name in NAMES))
+    resources = ("*", "__cursors", *NAMES, *(f"{name}.dead" for name in NAMES))
     token = files.add_token("admin")
     files.write_policy(*(f"p, admin, {name}, {action}" for name in resources for action in ACTIONS))
     config = files.config(
@@ -106,19 +105,3 @@ def test_refusal_of_the_released_controller_has_its_reason(servers, entry):
         with pytest.raises(RpcError) as refused:
             client.cluster.drain("nobody")
         assert refused.value.reason == Reason.SERVER_NOT_FOUND
-
-
-@pytest.mark.parametrize("servers", ["0.5.0"], indirect=True)
-def test_erasure_uncovers_no_older_value_whichever_version_leads(servers):
-    with servers.client(servers[1]) as client:
-        client.create_stream("compacted", replication_factor=3, compact_enabled=True)
-        for value in b"older", b"newer":
-            client.publish("compacted", value, key=b"key", ack_policy=AckPolicy.ALL)
-        until(lambda: len(client.stream("compacted").partitions[0].isr) == 3)
-    for leader, entry in (servers[0], servers[1]), (servers[1], servers[0]), (servers[1], servers[1]):
-        with servers.client(entry) as client:
-            client.cluster.elect("compacted", leader=leader.server_id)
-            with pytest.raises(RpcError, match="upgrade"):
-                client.cluster.delete_message("compacted", 1)
-    with servers.client(servers[1]) as client:
-        assert client.cluster.delete_message("compacted", 0).complete

@@ -17,7 +17,7 @@ CONFIG = {"cursors.stream.partitions": 1}
 
 
 @pytest.mark.timeout(900)  # the released version may have to be built first
-def test_state_of_the_last_release_is_used_rolled_back_and_erased(tmp_path):
+def test_state_of_an_old_release_is_used_rolled_back_and_erased(tmp_path):
     old = released.environment(released.RELEASES["0.3.0"])
     server = Server(tmp_path / "server", CONFIG | {"queues.max.open.jobs": 100})
     server.environment = old
@@ -45,7 +45,7 @@ def test_state_of_the_last_release_is_used_rolled_back_and_erased(tmp_path):
         with Worker(api, stream, lease_ms=10_000, retry_delay_ms=1) as doomed:
             doomed.tell(start=doomed.offsets(2))
         wait_figures(api, stream, delayed=201, suspects=2, waiting=2)
-        api = restart(old)
+        api = restart(released.environment(released.RELEASES["0.7.0"]))
         wait_figures(api, stream, delayed=201, waiting=2, dead=1)
         api = restart({})
         operate(api, "FinishUpgrade", cluster_pb2.FinishUpgradeRequest())

@@ -1,4 +1,4 @@
-"""Three servers are upgraded under load and go back to each released version, at each stage of the upgrade.
+"""Three servers are upgraded under load and go back to the two previous releases, at each stage.
 
 `make test-all` runs one combination, and `make test-long` all of them.
 """
@@ -26,18 +26,11 @@ from liftbridge.proto import api_pb2
 
 STAGES = ("midway", "upgraded", "finished")
 SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL}
-COMBINATIONS = [
-    (version, stage, how)
-    for version, stage, how in itertools.product(released.RELEASES, STAGES, SIGNALS)
-    if stage != "finished" or version in released.LOWER_LEVEL
-]
+COMBINATIONS = list(itertools.product(released.ROLLING, STAGES, SIGNALS))
 REPRESENTATIVE = [
     ("0.8.0", "upgraded", "kill"),
     pytest.param("0.7.0", "upgraded", "kill", marks=pytest.mark.long),
-    pytest.param("0.6.0", "upgraded", "kill", marks=pytest.mark.long),
-    pytest.param("0.5.0", "upgraded", "kill", marks=pytest.mark.long),
-    pytest.param("0.4.0", "upgraded", "kill", marks=pytest.mark.long),
-    pytest.param("0.2.0", "upgraded", "kill", marks=pytest.mark.long),
+    pytest.param("0.7.0", "midway", "stop", marks=pytest.mark.long),
     pytest.param("0.8.0", "finished", "kill", marks=pytest.mark.long),
 ]
 MORE = soak(3, 30)  # messages that have to be acked in each stream before the next step
@@ -215,8 +208,7 @@ def test_rollback_loses_no_acked_message(tmp_path, version, stage, how):
             with client.consumer("group", streams=["before"], start="earliest") as consumer:
                 next(consumer)
         status = Operator(servers[0]).Status().upgrade
-        is_open = stage != "finished" and version in released.LOWER_LEVEL
-        assert status.rollback_version == (version if is_open else "")
+        assert status.rollback_version == ("" if stage == "finished" else version)
 
         if stage == "finished":
             stop(upgraded, how)
@@ -234,8 +226,7 @@ def test_rollback_loses_no_acked_message(tmp_path, version, stage, how):
         start(servers.all, {})
         Operator(servers[0]).FinishUpgrade()
         load.check()
-        if version >= "0.4.0":  # earlier releases have no format version that shows a rollback
-            assert not any("manifest" in server.log or "is damaged" in server.log for server in servers.all)
+        assert not any("manifest" in server.log or "is damaged" in server.log for server in servers.all)
         assert not [line for server in servers.all for line in server.lines if "damage" in line]
 
 
@@ -245,18 +236,16 @@ def publish_numbered(server, stream):
 
 
 @pytest.mark.timeout(900)
-def test_stub_publisher_continues_and_numbers_by_key_wait_for_the_finish(tmp_path):
+def test_stub_publisher_continues_and_numbers_by_key_survive_each_restart(tmp_path):
     def restart_each(environment, how):
         for server in servers.all:
             stop([server], how)
             start([server], environment)
             publisher.wait()
-            response = publish_numbered(server, stream)
-            assert results(response) == ["BAD_REQUEST"] * len(KEYS)
-            advice = "use the header Nats-Msg-Id" if environment else "`liftbridge cluster upgrade finish`"
-            assert advice in response.refusals[0].error.message
+            numbered.append(results(publish_numbered(server, stream)))
 
-    old = released.environment(released.RELEASES["0.6.0"])
+    numbered = []
+    old = released.environment(released.RELEASES["0.7.0"])
     servers = Servers(tmp_path, 3, {"clustering.min.insync.replicas": 2})
     for server in servers.all:
         server.environment = old
@@ -265,19 +254,19 @@ def test_stub_publisher_continues_and_numbers_by_key_wait_for_the_finish(tmp_pat
         with contextlib.closing(StubPublisher(servers, stream)) as publisher:
             publisher.wait()
             restart_each({}, "stop")
-            assert Operator(servers[0]).Status().upgrade.rollback_version == "0.6.0"
+            assert Operator(servers[0]).Status().upgrade.rollback_version == "0.7.0"
             restart_each(old, "kill")
             restart_each({}, "stop")
             Operator(servers[0]).FinishUpgrade()
             for operator in map(Operator, servers.all):
                 until(lambda operator=operator: operator.Status().upgrade.finished)
             publisher.wait()
-            numbered = [results(publish_numbered(server, stream)) for server in servers.all]
+            numbered += [results(publish_numbered(server, stream)) for server in servers.all]
         logs = [read_all(servers.any_api(), stream, partition) for partition in range(PARTITIONS)]
     places = {each.value: (each.partition, each.offset) for log in logs for each in log}
     assert len(places) == sum(map(len, logs)), "a message is stored twice"
     assert publisher.acked.items() <= places.items()
-    assert numbered == [[places[key][1] for key in KEYS]] * 3
+    assert numbered == [[places[key][1] for key in KEYS]] * 12
 
 
 @pytest.mark.long

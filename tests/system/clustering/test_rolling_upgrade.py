@@ -1,4 +1,4 @@
-"""Rolling upgrade of a cluster from the released version, under load and step by step."""
+"""Rolling upgrade of a cluster from a released version, under load and step by step."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ MORE = soak(10, 50)  # messages that have to be acked before it goes on
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)  # the released version may have to be built first
-def test_an_upgrade_under_load_loses_no_acked_message(tmp_path):
+@pytest.mark.parametrize("version", released.ROLLING)
+def test_an_upgrade_under_load_loses_no_acked_message(tmp_path, version):
     servers = Servers(tmp_path, 3)
-    before = released.environment()
+    before = released.environment(released.RELEASES[version])
     for server in servers.all:
         server.environment = before
     with servers:
@@ -35,13 +36,12 @@ def test_an_upgrade_under_load_loses_no_acked_message(tmp_path):
                 until(lambda: len(described(servers.any_api(), STREAM).isr) == 3)
             traffic.wait_acked(MORE)
             assert findings(servers, traffic) == []
-        # Ids of messages are known in streams that began after the upgrade.
         Operator(servers[0]).FinishUpgrade()
         create(servers.any_api(), "new", replicationFactor=3)
-        for stream, duplicates in ((STREAM, False), ("new", True)):
+        for stream in STREAM, "new":
             with servers.client(servers.leader_of(stream)) as api:
                 acks = [publish(api, stream, b"x", headers={"Nats-Msg-Id": b"1"}) for _ in range(2)]
-                assert (acks[0].offset == acks[1].offset) is duplicates
+                assert acks[0].offset == acks[1].offset
     assert len(traffic.history.acked) > 2 * MORE * len(servers.all)
 
 

@@ -22,14 +22,14 @@ pytestmark = [
 
 
 class SecuredNetwork(Network):
-    """Three servers with mutual TLS. The first runs 0.5.0, and only `admin` has rights."""
+    """Three servers with mutual TLS. The first runs 0.7.0, and only `admin` has rights."""
 
     def __init__(self, directory):
         self.files = files = Files(directory / "files")
         files.write_policy(*(f"p, admin, {name}, {action}" for name in ("*", "t") for action in ACTIONS))
         config = files.config(clustering_tls_ca=str(files.directory / "ca.pem"))
         super().__init__(directory, 3, config | NO_FAILOVER, machines=False)
-        self[0].environment |= released.environment(released.RELEASES["0.5.0"])
+        self[0].environment |= released.environment(released.RELEASES["0.7.0"])
 
     def wait_members(self, count):
         for api in (self.files.api(server, "admin") for server in self.all):

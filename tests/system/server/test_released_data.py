@@ -99,3 +99,7 @@ def test_data_of_the_released_version_is_complete_after_an_upgrade(tmp_path):
         resumed = publish(server.api(), "paused", b"resumes it").offset
         assert resumed == MESSAGES
         assert len(read(server.api(), "paused", MESSAGES + 1)) == MESSAGES + 1
+        # Ids of messages are known in streams that began after the upgrade.
+        for stream, duplicates in (("paused", False), (create(server.api(), "new"), True)):
+            acks = [publish(server.api(), stream, b"x", headers={"Nats-Msg-Id": b"1"}) for _ in range(2)]
+            assert (acks[0].offset == acks[1].offset) is duplicates

@@ -10,7 +10,7 @@ from chaos.proxy import Proxies
 from harness import Nats, Server, run_command
 from mirroring import write_sources
 
-from liftbridge.client import RpcError, sync
+from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 
 
@@ -129,7 +129,7 @@ def test_load_balance_group_needs_its_copies(server):
 
 
 @pytest.mark.timeout(900)  # the released version may have to be built first
-def test_backups_and_mirrors_keep_the_setting_once_no_rollback_is_possible(server, tmp_path):
+def test_backups_and_mirrors_keep_the_setting_after_an_upgrade_from_a_release_without_it(server, tmp_path):
     def restore(name):
         return run_command("restore", file, "--as", name, "--subject", name, "--server", target.address)
 
@@ -142,10 +142,6 @@ def test_backups_and_mirrors_keep_the_setting_once_no_rollback_is_possible(serve
     ) as target:
         assert restore("early").status == 0
     with Server(tmp_path / "target", config) as target, sync.connect(target.address) as client:
-        assert "upgrade finish" in restore("restored").err
-        with pytest.raises(RpcError, match="upgrade finish"):
-            client.cluster.create_mirror(stream, "eu")
-        client.cluster.finish_upgrade()
         assert restore("restored").status == 0
         client.cluster.create_mirror(stream, "eu")
         client.cluster.promote(stream, catch_up=timedelta(minutes=1))

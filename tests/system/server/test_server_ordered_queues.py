@@ -188,7 +188,7 @@ def test_backup_keeps_the_order_and_the_waiting_jobs(source, client, tmp_path):
 
 
 @pytest.mark.long
-def test_order_is_refused_or_reported_until_an_upgrade_is_finished(source, client, tmp_path):
+def test_order_is_refused_or_reported_until_the_server_is_upgraded(source, client, tmp_path):
     old, name, file = (
         released.environment(released.RELEASES["0.5.0"]),
         with_backlog(client),
@@ -209,11 +209,6 @@ def test_order_is_refused_or_reported_until_an_upgrade_is_finished(source, clien
     with Server(tmp_path / "target", config, environment=old) as target:
         assert_unsupported("no ordered queues")
     with Server(tmp_path / "target", config) as target, sync.connect(target.address) as there:
-        assert_unsupported("upgrade finish")
-        there.cluster.create_mirror(early := with_backlog(client), "eu")
-        assert "its ordered queues" in " ".join(there.cluster.promote(early, catch_up=MINUTE).warnings)
-        assert there.cluster.queues(early) == []
         there.cluster.create_mirror(name, "eu")
-        there.cluster.finish_upgrade()
         there.cluster.promote(name, catch_up=MINUTE)
         assert_backlog_is_kept(there, name)

@@ -40,7 +40,7 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter, answered
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
-from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, disabled_features
+from liftbridge.core.metadata.features import disabled_features
 from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.proto import cluster_pb2
 from liftbridge.proto.internal_pb2 import UpgradeReport, UpgradeRequest
@@ -54,7 +54,7 @@ UPGRADE_FILE = f"upgrade-{FeatureLevel.CURRENT}"
 # The files of earlier releases, which remain if the upgrade to that release was not finished.
 _EARLIER_FILES = (
     "upgrade",
-    *(f"upgrade-{n}" for n in range(EXPLICIT_UPGRADE_LEVEL + 1, FeatureLevel.CURRENT)),
+    *(f"upgrade-{n}" for n in range(FeatureLevel.EXPLICIT_UPGRADE + 1, FeatureLevel.CURRENT)),
 )
 POLL_INTERVAL = 1.0
 REQUEST_TIMEOUT = 2.0
@@ -136,10 +136,10 @@ class UpgradeManager:
         if self._finished:
             return status
         status.outdated.extend(self._outdated())
-        status.disabled.extend(disabled_features(state.feature_level, state.usable_level))
+        status.disabled.extend(disabled_features(state.feature_level))
         if not _any_sealed(reports):
             # A server has a higher format version if the end of an earlier upgrade was interrupted.
-            needed = max([state.usable_level, *(report.format_version for report in reports)])
+            needed = max([state.feature_level, *(report.format_version for report in reports)])
             status.rollback_version = first_release_with(needed)
             status.held = any(report.held for report in reports)
         if not status.held and not status.outdated:

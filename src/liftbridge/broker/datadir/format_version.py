@@ -6,9 +6,8 @@ older release can tell the operator which one to install.
 
 Releases before 0.4.0 do not read that file. They do load the metadata snapshot with the highest index before
 they open any log, and exit if its header has an unknown version. So from format version 5 on, the directory
-also has a barrier: a snapshot header with the highest possible index. Lower format versions need no barrier,
-because those releases refuse a real snapshot with a level that they do not support
-(`broker/metadata/state_machine.py`).
+also has a barrier: a snapshot header with the highest possible index. A server serves only at a higher
+version, so the barrier exists before any log is written.
 
 Invariant: the format version never decreases, and is on disk before anything that needs it.
 
@@ -24,7 +23,6 @@ from pathlib import Path
 
 from liftbridge import __version__
 from liftbridge.broker.datadir.reserve import write_with_reserve
-from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL
 from liftbridge.protocol.feature_levels import FeatureLevel, first_release_with
 from liftbridge.util.durable_files import replace_file
 
@@ -63,7 +61,7 @@ def read_format_version(data_dir: Path) -> int:
 
 def store_format_version(data_dir: Path, version: int) -> None:
     """Store a format version durably, and repair its files if they are damaged. Raises OSError."""
-    if version >= EXPLICIT_UPGRADE_LEVEL:
+    if version >= FeatureLevel.EXPLICIT_UPGRADE:
         _store(data_dir, BARRIER_FILE, _BARRIER.pack(b"LBSNAPSH", version))
     _store(data_dir, FORMAT_FILE, f"{version}\n{first_release_with(version)}\n".encode())
 

@@ -27,11 +27,11 @@ from pathlib import Path
 from liftbridge.broker.datadir.boot_marker import power_may_be_lost
 from liftbridge.broker.datadir.format_version import NewerFormatError, read_format_version
 from liftbridge.broker.datadir.revision import stored_revision
-from liftbridge.core.metadata.features import MANIFEST_LEVEL
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.log import has_log_files
 from liftbridge.log.files import LogKey, log_directory, stored_logs
 from liftbridge.log.manifest import MANIFEST_FILE, UNKNOWN_START, Manifest, ManifestEntry, read_manifest
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.durable_files import sync_directory
 
 OLD_INVENTORY_FILE = "replicas"
@@ -107,7 +107,7 @@ def complete_migration(manifest: Manifest) -> None:
 
 def _allows_rollback(data_dir: Path) -> bool:
     try:
-        return 0 < read_format_version(data_dir) < MANIFEST_LEVEL
+        return 0 < read_format_version(data_dir) < FeatureLevel.MANIFEST
     except (NewerFormatError, OSError):
         return False
 

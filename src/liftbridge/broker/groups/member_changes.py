@@ -97,7 +97,7 @@ class MemberChangeQueue:
 
     def _take_batch(self, group_id: str) -> list[_QueuedChange]:
         queue = self._queues.pop(group_id)
-        room = FULL_BATCH_SIZE if self._controller.state.usable_level >= FeatureLevel.GROUPS else 1
+        room = FULL_BATCH_SIZE if self._controller.state.in_effect(FeatureLevel.GROUPS) else 1
         batch: dict[str, _QueuedChange] = {}
         for change in queue:
             if batch.setdefault(change.consumer_id, change) is change:

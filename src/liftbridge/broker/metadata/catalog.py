@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from liftbridge.broker.metadata.state_machine import Decide
 from liftbridge.core.metadata import durability
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.features import check_usable
+from liftbridge.core.metadata.features import check_in_effect
 from liftbridge.core.metadata.model import DurabilitySettings, MirrorRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation, DeleteStreamOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement, place
@@ -166,7 +166,7 @@ class StreamCatalog:
         state.check_name_is_free(name)  # programs repeat the creation at every start
         if settings.is_replicated:
             feature = "the durability `replicated`"
-            check_usable(FeatureLevel.DURABILITY, state.usable_level, state.brokers.values(), feature)
+            check_in_effect(FeatureLevel.DURABILITY, state.feature_level, state.brokers.values(), feature)
         if durability.source_of_dead_letters(state.streams, name, subject) is None:
             members = [each for each in state.brokers.values() if each.state is not BrokerState.REMOVED]
             staying = sum(not each.removing for each in members)
@@ -240,7 +240,7 @@ class StreamCatalog:
             replication_factor = durability.replicas_at_creation(
                 replication_factor, len(self.serving_brokers)
             )
-        if state.usable_level < FeatureLevel.DURABILITY:
+        if not state.in_effect(FeatureLevel.DURABILITY):
             # Older servers would drop the setting, but they keep the replicas and the minimum ISR.
             settings = replace(settings, durability=None)
         # Programs repeat the creation at every start, and must get the same answer while a broker is down or
@@ -312,9 +312,7 @@ class StreamCatalog:
         request = secrets.randbits(64)
 
         def deletion(state: ClusterState) -> DeleteStreamOperation:
-            operation = DeleteStreamOperation(name, state.stream(name).stream_id, request, noted=True)
-            # Omit the field `noted` while the cluster has older brokers that do not support it.
-            return operation if state.permits(operation) else replace(operation, noted=False)
+            return DeleteStreamOperation(name, state.stream(name).stream_id, request, noted=True)
 
         return _stream(await self._change(deletion))
 

@@ -56,7 +56,7 @@ from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import PeerRequest, Question
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
-from liftbridge.core.metadata.features import check_level, check_usable, supported_level
+from liftbridge.core.metadata.features import check_in_effect, check_level, supported_level
 from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.operations import FinishUpgradeOperation, Operation, OperationError
 from liftbridge.core.metadata.state import ClusterState, Outcome
@@ -158,7 +158,6 @@ class MetadataController:
                 send or _send_to_nobody,
                 options,
                 replay_seconds=lambda: state_machine.replay_seconds,
-                needs_snapshot=state_machine.needs_snapshot,
                 record_end=data.manifest.record_journal,
             )
             await consensus.start()
@@ -291,10 +290,10 @@ class MetadataController:
         return operation.level <= supported_level(self.state.brokers.values())
 
     async def require_level(self, level: int, feature: str) -> None:
-        """Raise MetadataError unless the level that a client needs for `feature` is usable."""
-        if level > self.state.usable_level:
+        """Raise MetadataError unless the level that a client needs for `feature` is in effect."""
+        if not self.state.in_effect(level):
             await self.refresh()
-            check_usable(level, self.state.usable_level, self.state.brokers.values(), feature)
+            check_in_effect(level, self.state.feature_level, self.state.brokers.values(), feature)
 
     async def _decide(self, decide: Decide, deadline: float = math.inf) -> Operation | None:
         """Call `decide` on the current metadata and return its result. Raises MetadataError,

@@ -151,7 +151,6 @@ class RaftNode:
         send: Callable[[RaftMessageBase], None],
         options: RaftNodeOptions | None = None,
         replay_seconds: Callable[[], float] = lambda: 0.0,
-        needs_snapshot: Callable[[], bool] = lambda: False,
         record_end: Callable[[JournalEnd], None] = lambda _: None,
     ) -> None:
         self.journal = journal
@@ -161,7 +160,6 @@ class RaftNode:
         self._send = send
         self._options = options or RaftNodeOptions()
         self._replay_seconds = replay_seconds
-        self._needs_snapshot = needs_snapshot
         self._record_end = record_end
         self._replay_before = 0.0  # the value of `replay_seconds()` at the last snapshot
         self._snapshot_seconds = 0.0  # the duration of the last snapshot
@@ -528,7 +526,7 @@ class RaftNode:
 
     @property
     def _is_snapshot_due(self) -> bool:
-        return self.journal.snapshot_due or self._replay_is_long or self._needs_snapshot()
+        return self.journal.snapshot_due or self._replay_is_long
 
     @property
     def _replay_is_long(self) -> bool:

@@ -24,7 +24,6 @@ from liftbridge.broker.metadata.forwarding import OUTCOME_UNKNOWN_TEXT
 from liftbridge.broker.metadata.journal_format import snapshot_path
 from liftbridge.broker.metadata.journal_opening import ControllerStartError
 from liftbridge.core.metadata import operations
-from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL
 from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.state import ClusterState, Outcome, SnapshotError
 from liftbridge.core.raft import RaftStateSnapshot
@@ -74,7 +73,6 @@ class MetadataStateMachine:
         self.replay_seconds = 0.0
         self._directory = directory
         self._recent: OrderedDict[int, AppliedOperation] = OrderedDict()
-        self._snapshot_level = 0  # the feature level of the latest snapshot
         self._complete_after = 0  # `_recent` has all operations after this index
 
     def outcome_at(self, index: int) -> Outcome:
@@ -137,17 +135,8 @@ class MetadataStateMachine:
             self._complete_after, _ = self._recent.popitem(last=False)
         return applied
 
-    def needs_snapshot(self) -> bool:
-        """Whether a snapshot is needed because the feature level has risen since the last one.
-
-        An older release that finds an unsupported level in the snapshot exits before it opens any log. From
-        EXPLICIT_UPGRADE_LEVEL on, the format version does that job instead (`datadir/format_version.py`).
-        """
-        return self._snapshot_level < self.state.feature_level < EXPLICIT_UPGRADE_LEVEL
-
     def snapshot(self) -> bytes:
         """Serialize the complete metadata for a Raft snapshot."""
-        self._snapshot_level = self.state.feature_level
         return self.state.snapshot()
 
     def restore(self, snapshot: RaftStateSnapshot) -> None:
@@ -163,7 +152,6 @@ class MetadataStateMachine:
                 "name; restore the directory from a copy"
             )
         self._complete_after = self.state.applied_index
-        self._snapshot_level = self.state.feature_level
         for subscriber in self.restore_subscribers:
             subscriber()
 

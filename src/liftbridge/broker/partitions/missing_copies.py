@@ -41,8 +41,7 @@ async def record_missing(
         operation = GiveUpOffsetsOperation(
             stream.name, stream.stream_id, metadata.id, first, next_offset, metadata.leader_epoch
         )
-        if controller.state.permits(operation):
-            await controller.propose(operation)
+        await controller.propose(operation)
 
 
 def _empty_parts(log: Log, ranges: OffsetRanges) -> OffsetRanges:

@@ -9,13 +9,12 @@ from liftbridge.admin.errors import CommandError
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import CommandParser
 from liftbridge.cli.common.session import add_json, completes, run_local
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.formatting import counted
 
 _HELP = """Turn the data directory of a stopped server into that of a new cluster with only this server, after
 most servers of its cluster were lost for good. Offsets, settings, encryption, positions and queues are kept.
 The command first lists the partitions that this server lacks or may have incompletely."""
-# Servers below this feature level, which is release 0.1.0, do not notice that their cluster was replaced.
-_STOPPABLE_LEVEL = 2
 
 
 def parser() -> argparse.ArgumentParser:
@@ -52,7 +51,7 @@ def _recover(options: argparse.Namespace) -> None:
             f"{recovery.server_id} knows {counted(len(names), 'stream')} and the metadata up to operation "
             f"{state.applied_index}; whatever the cluster stored without this server is lost"
         )
-        if old := [name for name, level in former.items() if level < _STOPPABLE_LEVEL]:
+        if old := [name for name, level in former.items() if level < FeatureLevel.REVISIONS]:
             output.note(
                 f"never start {', '.join(old)} with the old data: version 0.1.0 would not stop itself"
             )

@@ -71,8 +71,8 @@ class RegisterBrokerOperation:
         lost: (stream UUID, partition id) of the replicas that cannot be read.
         returns: whether a removed broker may register again, as a new Raft node with empty storage.
         machine: the same for all brokers on one machine, or "" if unknown.
-        unfit: whether it should get no new partitions. This and `machine` are ignored until `TOPOLOGY_LEVEL`
-            is in effect.
+        unfit: whether it should get no new partitions. This and `machine` are ignored below
+            `FeatureLevel.TOPOLOGY`.
         impairment: why it leaves its work to others, where that is possible (`impairments.py`). This is
             ignored until `FeatureLevel.IMPAIRMENTS` is in effect.
     """

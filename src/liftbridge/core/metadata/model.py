@@ -268,7 +268,7 @@ class MirrorRecord:
         stopped: whether a promotion has begun. Nothing is copied from then on.
         checks: the results of comparisons with the source, ordered by partition id.
         followed: the state other than messages that was copied from the source. None until the cluster has
-            feature level `STREAM_STATE_LEVEL` and has connected to the source.
+            feature level `FeatureLevel.STREAM_STATE` and has connected to the source.
     """
 
     source: str
@@ -314,7 +314,7 @@ class StreamRecord:
         wanted_replicas: after a recovery of the cluster, the replica count to which it grows back as servers
             join; otherwise 0. It only guides the controller, so older releases may ignore it.
         key_fence: while it is about to become keyed, the index of the `FenceKeysOperation`; otherwise 0.
-        earlier_counts: the numbers of partitions that it has had since `LANES_LEVEL`, without the current
+        earlier_counts: the numbers of partitions that it has had since level 8, without the current
             one.
         skips: the messages that were skipped for consumer groups, the oldest skip first (`skips.py`).
     """

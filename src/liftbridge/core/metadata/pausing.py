@@ -10,7 +10,7 @@ Invariants:
 - A partition whose replicas are being moved continues to run. A pause takes effect afterwards.
 - If a replica's broker has restarted during the pause, a resume removes the leader. The controller then
   compares the replicas' logs before it elects a new leader (`comparison.py`).
-- The replicas of a paused partition still stay in sync (`PAUSED_REPLICATION_LEVEL` in `features.py`).
+- The replicas of a paused partition still stay in sync.
 """
 
 from __future__ import annotations

@@ -22,12 +22,10 @@ from liftbridge.core.metadata.durability import REPLICAS
 from liftbridge.core.metadata.elections import is_recoverable
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.validation import RESERVED_NAMES
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
-# From this feature level on, an internal stream may have fewer replicas than the minimum ISR. It then commits
-# only while all its replicas are in sync.
-SHRINKING_LEVEL = 5
 # The maximum number of streams, and of partitions per stream, that an error message lists.
 MAX_LISTED_NAMES = 20
 
@@ -62,9 +60,9 @@ def hindrance(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegis
 def lack_of_brokers(broker: str, streams: Collection[StreamRecord], brokers: BrokerRegistry) -> str:
     """Return an error text if the remaining brokers are too few for some stream's replicas, else ""."""
     members = [each for each in brokers.by_id.values() if each.state is not BrokerState.REMOVED]
-    # Check only that the brokers support `SHRINKING_LEVEL`. The proposer makes sure that the level is also in
-    # effect before it proposes a removal that needs it (`needs_shrinking_level`).
-    upgraded = all(each.feature_level >= SHRINKING_LEVEL for each in members if each.id != broker)
+    # An internal stream may have fewer replicas than the minimum ISR, and then commits only while all are in
+    # sync. Earlier releases refused that, and their journals have to be replayed with the same result.
+    upgraded = all(each.feature_level >= FeatureLevel.SHRINKING for each in members if each.id != broker)
     crowded: dict[str, tuple[PartitionRecord, int]] = {}
     for stream, partition, possible in _with_places(broker, streams, brokers):
         least = len(partition.target)
@@ -97,15 +95,6 @@ def lack_of_brokers(broker: str, streams: Collection[StreamRecord], brokers: Bro
     return (
         f"partition {partition.id} of stream {name!r} has {len(partition.target)} replicas, and without "
         f"this broker there are too few brokers for them{others}; {', or '.join(remedies)}"
-    )
-
-
-def needs_shrinking_level(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> bool:
-    """Whether removing a broker would shrink a stream below its minimum ISR (see `SHRINKING_LEVEL`)."""
-    streams = list(streams)
-    return not lack_of_brokers(broker, streams, brokers) and any(
-        possible < min(len(partition.target), stream.guarantees.min_isr)
-        for stream, partition, possible in _with_places(broker, streams, brokers)
     )
 
 

@@ -39,15 +39,7 @@ from liftbridge.core.metadata.broker_operations import (
 )
 from liftbridge.core.metadata.brokers import BrokerRegistry, RegisteredBroker
 from liftbridge.core.metadata.durability import guarantees_for
-from liftbridge.core.metadata.features import (
-    COMPARISON_LEVEL,
-    EXPLICIT_UPGRADE_LEVEL,
-    GAPS_LEVEL,
-    LANES_LEVEL,
-    TOPOLOGY_LEVEL,
-    check_level,
-    supported_level,
-)
+from liftbridge.core.metadata.features import check_level, supported_level
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, ConsumerGroupTable
 from liftbridge.core.metadata.impairments import without_impaired_followers
 from liftbridge.core.metadata.mirror_operations import MirrorOperation
@@ -136,7 +128,8 @@ class ClusterState:
         self._groups = ConsumerGroupTable()
         self._brokers = BrokerRegistry()
         self._feature_level = 0
-        # The feature level that may be used even if the last rolling upgrade has not been finalized.
+        # Only earlier releases use this, for the features that they allow below `EXPLICIT_UPGRADE`. It is
+        # kept so that all releases compute the same snapshot.
         self._inherited_level = 0
         self._upgraded_index = 0
         self._balancing = False
@@ -182,19 +175,6 @@ class ClusterState:
         return self._feature_level
 
     @property
-    def usable_level(self) -> int:
-        """The highest feature level that can be used without preventing a rollback to the previous release.
-
-        Older releases raised `feature_level` only when a feature was first used. After an upgrade from such a
-        release, the usable level can therefore be higher than the level in effect.
-        """
-        if self.in_effect(EXPLICIT_UPGRADE_LEVEL):
-            return self._feature_level
-        supported = supported_level(self.brokers.values())
-        inherited = supported if supported < EXPLICIT_UPGRADE_LEVEL else self._inherited_level
-        return max(self._feature_level, inherited)
-
-    @property
     def upgraded_index(self) -> int:
         """The Raft index at which the feature level supported by all brokers last rose; 0 if unknown."""
         return self._upgraded_index
@@ -204,12 +184,12 @@ class ClusterState:
         return self._feature_level >= level
 
     def permits(self, operation: Operation) -> bool:
-        """Whether an operation's feature level is usable now, without first finishing a rolling upgrade.
+        """Whether an operation's feature level is in effect, so that it needs no upgrade to be finished.
 
         Code that proposes an operation without a user's request checks this first, and otherwise falls back
         to an older operation.
         """
-        return operation.level <= self.usable_level
+        return self.in_effect(operation.level)
 
     @property
     def deleted_ids(self) -> Collection[uuid.UUID]:
@@ -328,14 +308,14 @@ class ClusterState:
             outcome = ClusterOperationResult(())
         else:
             stream = self._streams[operation.name]
-            outcome = changed(index, stream, operation, records_gaps=self.in_effect(GAPS_LEVEL))
+            outcome = changed(index, stream, operation, records_gaps=self.in_effect(FeatureLevel.GAPS))
             self._replace(outcome)
         self._applied_index = index
         self._feature_level = max(self._feature_level, int(operation.level))
         return outcome
 
     def _apply_to_cluster(self, index: int, operation: ClusterOperation) -> ClusterOperationResult:
-        compares = max(self._feature_level, operation.level) >= COMPARISON_LEVEL
+        compares = max(self._feature_level, operation.level) >= FeatureLevel.LOG_COMPARISON
         changes = PartitionChangeSet(
             index,
             self._by_id,
@@ -358,17 +338,17 @@ class ClusterState:
     def _apply_to_brokers(self, index: int, operation: BrokerOperation) -> RegisteredBroker:
         is_first = not self.brokers
         before = supported_level(self.brokers.values())
-        if isinstance(operation, RegisterBrokerOperation) and not self.in_effect(TOPOLOGY_LEVEL):
+        if isinstance(operation, RegisterBrokerOperation) and not self.in_effect(FeatureLevel.TOPOLOGY):
             operation = replace(operation, machine="", unfit=False)  # as on servers of earlier releases
         if isinstance(operation, RegisterBrokerOperation) and not self.in_effect(FeatureLevel.IMPAIRMENTS):
             operation = replace(operation, impairment=Impairment.NONE)
         record = self._brokers.apply(index, operation)
         after = supported_level(self.brokers.values())
-        if is_first and after >= EXPLICIT_UPGRADE_LEVEL:
+        if is_first and after >= FeatureLevel.EXPLICIT_UPGRADE:
             self._inherited_level = after
-        elif after > before and after >= EXPLICIT_UPGRADE_LEVEL:
+        elif after > before and after >= FeatureLevel.EXPLICIT_UPGRADE:
             self._upgraded_index = index
-            if before < EXPLICIT_UPGRADE_LEVEL:
+            if before < FeatureLevel.EXPLICIT_UPGRADE:
                 self._inherited_level = before
         return record
 
@@ -550,7 +530,7 @@ class ClusterState:
         if all(partition.readonly for partition in stream.partitions):
             times = stream.partitions[0].readonly_times
             new = tuple(partition._replace(readonly=True, readonly_times=times) for partition in new)
-        if self.in_effect(LANES_LEVEL):
+        if self.in_effect(FeatureLevel.LANES):
             stream = replace(stream, earlier_counts=(*stream.earlier_counts, operation.first))
         return replace(stream, partitions=stream.partitions + new, key_fence=0)  # the keys have moved
 

@@ -49,6 +49,11 @@ SURVEY_INTERVAL = 0.5
 # How often the first step asks a server of an earlier release that does not tell its level. Its link to an
 # earlier process of this server may have to time out first.
 MAX_SURVEYS = 6
+_WITHOUT_MAJORITY = (
+    f"feature level {FeatureLevel.MINIMUM} is not in effect yet, which needs a majority of the servers; "
+    f"start liftbridge {__version__} on them"
+)
+_RAISING = f"the controller is about to raise the feature level to {FeatureLevel.MINIMUM}"
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -173,15 +178,12 @@ class MinimumLevelGuard:
         book = self._address_book
         role = controller.consensus.role
         role_since = trio.current_time()
-        self._search.reason = (
-            f"feature level {FeatureLevel.MINIMUM} is not in effect yet, which needs a majority of the "
-            f"servers; start liftbridge {__version__} on them"
-        )
         while True:
             standings = await self._survey.ask(cluster_id, {n: book.by_server(n) for n in book.anybody()})
             if controller.consensus.role != role:
                 role = controller.consensus.role
                 role_since = trio.current_time()
+            self._search.reason = _WITHOUT_MAJORITY if role.leader is None else _RAISING
             # The controller knows the level in effect, so it need not be told.
             old = {Standing.OLD, Standing.UNCLEAR} if controller.is_leader else {Standing.OLD}
             self._judge(standings, old, book, "That release can still start on this data directory")
