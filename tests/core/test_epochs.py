@@ -67,7 +67,7 @@ def test_control_batch_requires_a_sync(tmp_path):
 
 def test_epoch_of_the_log_start_is_kept_by_retention(tmp_path):
     log = build(tmp_path, segment_max_bytes=100, retention_max_messages=3)
-    assert log.maintenance.retain(0, 10) > 0
+    assert log.retention.retain(0, 10) > 0
     start = log.start_offset
     assert 5 <= start < 10
     assert log.epochs == ((6, start), (9, 10))
@@ -123,7 +123,7 @@ def test_joined_epochs_ascend(pieces, start):
 def test_truncation_removes_whole_batches(tmp_path, size, offset, end, epochs):
     log = build(tmp_path, segment_max_bytes=size)
     log.writer.sync()
-    assert log.maintenance.truncate(offset) == end
+    assert log.truncation.truncate(offset) == end
     for _ in range(2):
         assert (log.start_offset, log.next_offset, log.synced_offset) == (0, end, end)
         assert log.epochs == epochs
@@ -143,7 +143,7 @@ def test_truncated_records_do_not_return(tmp_path):
     log = build(tmp_path, segment_max_bytes=100)
     log.close()
     log = open_log(tmp_path, segment_max_bytes=100)
-    log.maintenance.truncate(5)
+    log.truncation.truncate(5)
     recovered = open_log(tmp_path, segment_max_bytes=100)
     assert (recovered.next_offset, recovered.epochs) == (5, ((2, 0),))
     assert not recovered.damage
@@ -152,7 +152,7 @@ def test_truncated_records_do_not_return(tmp_path):
 
 def test_readers_beyond_a_truncation_get_nothing(tmp_path):
     log = build(tmp_path)
-    log.maintenance.truncate(5)
+    log.truncation.truncate(5)
     assert log.reader.read_frames(7, 10, b"") == (b"", 7)
     assert log.reader.read_frames_reverse(9, 0, b"")[1] == -1
     log.close()

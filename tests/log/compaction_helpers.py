@@ -116,7 +116,7 @@ def compact(
     """Compact a log whose replicas have agreed to remove the deletions below `removable`."""
     removal = DeletionRemoval(removable, now_ns if removable else 0)
     limit = log.next_offset if limit_offset is None else limit_offset
-    return log.maintenance.compact(now_ns, limit, UNTHROTTLED, removal=removal)
+    return log.compaction.compact(now_ns, limit, UNTHROTTLED, removal=removal)
 
 
 def open_compacted(directory: Path, **options: float) -> Log:

@@ -28,7 +28,7 @@ def code(offset):
     return (
         "from log_helpers import open_recorded\n"
         f"log = open_recorded(Path('log').absolute(), True, **{OPTIONS!r})\n"
-        f"log.maintenance.begin_at({offset})\n"
+        f"log.truncation.begin_at({offset})\n"
         f"assert (log.start_offset, log.next_offset) == ({offset}, {offset})\n"
     )
 
@@ -45,7 +45,7 @@ def before(scratch):
             log.writer.begin_epoch(5)
     log.writer.sync()
     log.record_commit(RECORDS, trusted=True)
-    log.maintenance.retain(0, RECORDS)
+    log.retention.retain(0, RECORDS)
     assert 0 < log.start_offset < RECORDS
     log.close()
     return root

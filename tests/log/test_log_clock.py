@@ -57,7 +57,7 @@ def test_search_by_time_is_exact_with_falling_timestamps(tmp_path, segment_max_b
     log = open_log(tmp_path, segment_max_bytes=segment_max_bytes, compression=compression)
     assert not log.damage
     check_search(log, times)
-    log.maintenance.retain(0, log.next_offset)
+    log.retention.retain(0, log.next_offset)
     log.close()
 
 
@@ -132,18 +132,18 @@ def test_retention_ignores_time_of_a_slow_clock(tmp_path, learn):
     history = ClockSkewHistory().after_jump(NOW, -10 * DAY)
     learn(history)
     one(log, NOW - 10 * DAY + 1800 * SECOND)
-    assert log.maintenance.retain(NOW - 10 * DAY + 1900 * SECOND, log.next_offset) == 0
+    assert log.retention.retain(NOW - 10 * DAY + 1900 * SECOND, log.next_offset) == 0
     learn(history.after_jump(NOW - 10 * DAY + 3600 * SECOND, 10 * DAY))
     now = NOW + 3600 * SECOND
     one(log, now)
     for _ in range(2):
-        log.maintenance.retain(now, log.next_offset)
+        log.retention.retain(now, log.next_offset)
         assert left(log) == [1, 2]
         log.close()
         log = open_log(tmp_path, segment_max_bytes=1, **WEEK)
-    log.maintenance.retain(now + 7 * DAY, log.next_offset)
+    log.retention.retain(now + 7 * DAY, log.next_offset)
     assert left(log) == [1, 2]
-    log.maintenance.retain(now + 7 * DAY + 2 * SECOND, log.next_offset)
+    log.retention.retain(now + 7 * DAY + 2 * SECOND, log.next_offset)
     assert left(log) == []
     log.close()
 
@@ -155,13 +155,13 @@ def test_retention_ignores_time_of_a_fast_clock(tmp_path, quiet):
     one(log, NOW + 300 * DAY)
     if not quiet:
         one(log, NOW)
-    assert log.maintenance.retention_due_ns(NOW) <= NOW
-    log.maintenance.retain(NOW + SECOND, log.next_offset)
+    assert log.retention.due_ns(NOW) <= NOW
+    log.retention.retain(NOW + SECOND, log.next_offset)
     for day in range(8):
-        assert log.maintenance.retain(NOW + day * DAY, log.next_offset) == 0
+        assert log.retention.retain(NOW + day * DAY, log.next_offset) == 0
         log.close()
         log = open_log(tmp_path, **WEEK)
-    log.maintenance.retain(NOW + 9 * DAY, log.next_offset)
+    log.retention.retain(NOW + 9 * DAY, log.next_offset)
     assert left(log) == []
     log.close()
 
@@ -173,7 +173,7 @@ def test_log_with_future_timestamps_of_an_earlier_version_recovers(tmp_path):
         one(log, NOW + 300 * DAY)
     for day in range(30):
         one(log, NOW + day * DAY)
-        log.maintenance.retain(NOW + day * DAY, log.next_offset)
+        log.retention.retain(NOW + day * DAY, log.next_offset)
         assert log.next_offset - 10 <= max(log.start_offset, 20), "messages of ten days at most"
     assert log.start_offset > 35
     log.close()

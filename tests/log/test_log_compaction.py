@@ -18,7 +18,14 @@ from compaction_helpers import (
 from log_helpers import BATCH_HEADER, SEGMENT_HEADER, STREAM, open_log, read_all, segments
 
 from liftbridge._log import CompactionKeyMap, crc32c, siphash13
-from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, Log, LogOptions, MasterKeyring
+from liftbridge.log import (
+    CleaningStoppedError,
+    DiskBandwidthThrottle,
+    Log,
+    LogOptions,
+    MasterKeyring,
+    compaction,
+)
 from liftbridge.log.compaction_state import (
     STATE_NAME,
     CompactionState,
@@ -136,7 +143,7 @@ def test_expiry_in_the_clean_part_makes_one_run_due(tmp_path):
     assert compact(log, now_ns=DAY - 1).bytes_read == 0
     assert compact(log, now_ns=DAY).deletions_end == 1
     assert compact(log, now_ns=2 * DAY).bytes_read == 0
-    assert log.maintenance.retain(2 * DAY, 2) == 0, "retention leaves a deletion to compaction"
+    assert log.retention.retain(2 * DAY, 2) == 0, "retention leaves a deletion to compaction"
     assert compact(log, now_ns=2 * DAY, removable=1).records_removed == 1
     log.close()
 
@@ -144,8 +151,8 @@ def test_expiry_in_the_clean_part_makes_one_run_due(tmp_path):
 def test_required_offsets_are_compacted_in_the_active_segment(tmp_path):
     log = open_compacted(tmp_path)
     keyed(log, (b"a", b"1"), (b"a", None))
-    assert log.maintenance.compact(HOUR, 2, UNTHROTTLED, required=2).records_removed == 1
-    assert log.maintenance.clean_offset() == 2
+    assert log.compaction.compact(HOUR, 2, UNTHROTTLED, required=2).records_removed == 1
+    assert log.compaction.clean_offset() == 2
     log.close()
 
 
@@ -189,13 +196,13 @@ def test_crash_does_not_restore_records_older_than_an_expired_one(tmp_path, monk
         log.writer.append(entries([record, Entry(None, b"x" * 2000)], log.last_timestamp + 1))
     log.configure(LogOptions(compact=True, segment_max_bytes=2500))  # so that they are not merged
     seen = []
-    install = log.maintenance._install
+    install = compaction.install_segments
 
-    def spy(_, old, new):
-        install(old, new)
+    def spy(*arguments):
+        install(*arguments)
         seen.append(offsets(log))
 
-    monkeypatch.setattr(type(log.maintenance), "_install", spy)
+    monkeypatch.setattr(compaction, "install_segments", spy)
     compact(log, removable=6)
     assert seen == [[1, 2, 3, 4, 5], [1, 3, 4, 5]]
     log.close()
@@ -334,7 +341,7 @@ def test_incomplete_run_reports_remaining_work(tmp_path):
         assert offsets(log) != list(range(200, 401))
         before, did = (
             did,
-            log.maintenance.compact(
+            log.compaction.compact(
                 HOUR, log.next_offset, UNTHROTTLED, required=log.segments.active.base_offset
             ),
         )
@@ -393,7 +400,7 @@ def test_compaction_continues_after_retention_passed_the_clean_offset(tmp_path):
     log = one_a_segment(tmp_path, *[Entry(b"%d" % n, b"") for n in range(10)])
     write_state(tmp_path, CompactionState(2))
     log.configure(LogOptions(compact=True, segment_max_bytes=1, retention_max_messages=4))
-    log.maintenance.retain(HOUR, 10)
+    log.retention.retain(HOUR, 10)
     assert log.start_offset == 6
     assert compact(log).clean_offset == 9
     log.close()
@@ -550,7 +557,7 @@ def test_truncation_lowers_the_clean_offset(tmp_path):
 def test_truncated_log_is_compacted_again(tmp_path):
     log = one_a_segment(tmp_path, *[Entry(b"%d" % n, b"") for n in range(10)], compact_min_dirty_ratio=0)
     compact(log)
-    log.maintenance.truncate(4)
+    log.truncation.truncate(4)
     start = log.next_offset
     assert start <= 4
     while log.next_offset < 10:
@@ -583,7 +590,7 @@ def test_stopped_run_leaves_no_files(tmp_path):
         throttle.left = pieces
         pieces += 1
         try:
-            log.maintenance.compact(HOUR, 20, throttle)
+            log.compaction.compact(HOUR, 20, throttle)
         except CleaningStoppedError:
             assert {path.name for path in tmp_path.iterdir()} - {"producers"} == names
     assert pieces > 40, "it was stopped at every piece of the work"
@@ -611,4 +618,4 @@ def test_a_closed_log_is_not_compacted(tmp_path):
     from liftbridge.log import LogClosedError
 
     with pytest.raises(LogClosedError):
-        log.maintenance.compact(HOUR, 3, UNTHROTTLED)
+        log.compaction.compact(HOUR, 3, UNTHROTTLED)

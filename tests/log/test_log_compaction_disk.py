@@ -192,7 +192,7 @@ def test_truncation_of_a_compacted_segment_survives_power_loss(machine, scratch,
     cut = sorted(before)[2]
     disk = Disk(root)
     code = "from compaction_helpers import open_compacted\n"
-    code += f"open_compacted(Path('log').absolute(), **{OPTIONS!r}).maintenance.truncate({cut})"
+    code += f"open_compacted(Path('log').absolute(), **{OPTIONS!r}).truncation.truncate({cut})"
     events = machine.run("code", root, plan(CALLS), code=code).events
     assert stored(root / "log").keys() == set(sorted(before)[:2])
     for number, event in enumerate(events):

@@ -108,7 +108,7 @@ class CompactionMachine(RuleBasedStateMachine):
         epochs, size = self.log.epochs, len(segments(self.directory))
         active = segments(self.directory)[-1]
         before = active.read_bytes()
-        did = self.log.maintenance.compact(self.now, limit_offset, UNTHROTTLED, removal=self.removal)
+        did = self.log.compaction.compact(self.now, limit_offset, UNTHROTTLED, removal=self.removal)
         assert active.read_bytes() == before, "the active segment was touched"
         assert len(segments(self.directory)) == did.segments_after + 1
         assert size == did.segments_before + 1
@@ -155,7 +155,7 @@ class CompactionMachine(RuleBasedStateMachine):
         self.log.writer.sync()
         before = -1
         while True:
-            did = self.log.maintenance.compact(
+            did = self.log.compaction.compact(
                 self.now, self.log.next_offset, UNTHROTTLED, removal=self.removal
             )
             self.take_over(did)

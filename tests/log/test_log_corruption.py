@@ -234,7 +234,7 @@ def test_swapped_batches_in_an_indexed_segment_are_detected(tmp_path, change, lo
     assert check_past_damage(log, 12) == lost
     with pytest.raises(CorruptBatchError, match="base offset"):
         truncation_boundary(log.segments.active, max(lost))
-    assert log.maintenance.truncate(max(lost)) == max(lost)
+    assert log.truncation.truncate(max(lost)) == max(lost)
     assert check_past_damage(log, max(lost)) == lost - {max(lost)}
     log.close()
 

@@ -111,7 +111,7 @@ def test_log_may_be_truncated_meanwhile(tmp_path, monkeypatch):
         keyed(log, (b"%d" % (n % 2 * n), b"x"))  # every second one has a key of its own
     compact(log)
     before = log.segments
-    log.maintenance.truncate(12)
+    log.truncation.truncate(12)
     monkeypatch.setattr(type(log), "segments", before)
     assert count_messages(log, 0, 30) >= len(readable(log))
     log.close()

@@ -30,7 +30,7 @@ def test_offsets_repeated_by_an_earlier_copy_are_skipped(tmp_path):
     log.close()
     copy = shutil.copytree(tmp_path / "log", tmp_path / "copy")
     log = open_log(tmp_path / "log", **LIMITS)
-    log.maintenance.truncate(6)
+    log.truncation.truncate(6)
     for first in range(6, 30, 2):  # other batches, so that it matters whose they are
         log.writer.append(numbered(first, 2), epoch=2)
     log.close()
@@ -67,7 +67,7 @@ def test_batch_that_overlaps_the_next_segment_is_damage(tmp_path):
     copy = shutil.copytree(tmp_path / "log", tmp_path / "copy")
     first = segments(tmp_path / "log")[0]
     log = open_log(tmp_path / "log", **LIMITS)
-    log.maintenance.truncate(3)
+    log.truncation.truncate(3)
     log.writer.append(numbered(3, 1), epoch=1)
     log.close()
     log = open_log(tmp_path / "log", segment_max_bytes=1)
@@ -133,7 +133,7 @@ def test_segment_from_an_earlier_copy_is_repaired_without_loss(tmp_path):
     assert damage.reason == "it was written after a different batch than the one that precedes it"
     assert numbers(read_all(log)) == list(range(30))
     assert log.reader.damage_at(damage.first_offset) == [damage]
-    assert log.maintenance.fill(damage.first_offset, []) == []
+    assert log.repair.fill(damage.first_offset, []) == []
     log.close()
     log = open_log(tmp_path / "log", **LIMITS)
     assert log.damage == ()
@@ -148,13 +148,13 @@ def test_truncated_messages_in_an_earlier_copy_become_a_hole(tmp_path, is_last, 
     log.writer.append(numbered(0, 3), epoch=1)
     for epoch in (1, 2):
         log.writer.append(numbered(log.next_offset, 3), epoch=1)
-        log.maintenance.truncate(3)
+        log.truncation.truncate(3)
         log.writer.append(numbered(3, 3), epoch=epoch)
         log.writer.sync()
         shutil.copytree(tmp_path / "log", tmp_path / f"epoch{epoch}")
     if not is_last:
         log.writer.append(numbered(6, 3), epoch=2)
-        log.maintenance.truncate(6)
+        log.truncation.truncate(6)
     log.record_commit(6, trusted=True)
     if reopened:
         log.close()

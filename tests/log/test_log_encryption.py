@@ -379,10 +379,10 @@ def test_truncation_and_retention_work_on_an_encrypted_log(tmp_path):
         tmp_path, MasterKeyring(NEW), encryption=True, compression="zstd", retention_max_messages=100
     )
     fill(log, 200)
-    log.maintenance.truncate(155)
+    log.truncation.truncate(155)
     assert log.next_offset == 150
     fill(log, 100)
-    log.maintenance.retain(10**9, log.next_offset)
+    log.retention.retain(10**9, log.next_offset)
     assert numbers(read_all(log)) == list(range(log.start_offset, 250))
     assert log.start_offset > 100
     log.close()

@@ -23,7 +23,7 @@ def test_key_is_erased_up_to_an_offset(log, last, left, newest):
     assert [each.offset for each in read_all(log)] == left
     assert [each.offset for each in read_all_reverse(log, 5)] == left[::-1]
     assert log.keys.newest(b"ann") == newest
-    log.maintenance.erase([last], UNTHROTTLED)
+    log.erasure.erase([last], UNTHROTTLED)
     assert list(stored(log.directory)) == left
     log.hide(())
     assert log.keys.newest(b"ann") == newest
@@ -39,20 +39,20 @@ def test_records_of_the_metadata_become_a_sorted_set():
 
 def test_key_with_the_same_stored_hash_is_kept(log):
     log.hide((), keys=[(5, hashes_of_key(b"ann")[0], 1)])
-    assert not log.maintenance.erase([], UNTHROTTLED).removed
+    assert not log.erasure.erase([], UNTHROTTLED).removed
     assert len(read_all(log)) == 6
 
 
 def test_log_is_searched_again_when_it_gets_the_records_anew(log):
     log.hide((), keys=[(4, *hashes_of_key(b"ann"))])
-    assert log.maintenance.erase([], UNTHROTTLED).removed == [0, 2, 4]
-    log.maintenance.truncate(4)
+    assert log.erasure.erase([], UNTHROTTLED).removed == [0, 2, 4]
+    log.truncation.truncate(4)
     keyed(log, (b"ann", b"secret"))
-    assert log.maintenance.erase([], UNTHROTTLED).removed == [4]
+    assert log.erasure.erase([], UNTHROTTLED).removed == [4]
 
 
 def test_truncated_record_of_an_erased_key_does_not_make_the_next_one_at_its_offset_current(log):
     log.hide((), keys=[(9, *hashes_of_key(b"ann"))])
-    log.maintenance.truncate(4)
+    log.truncation.truncate(4)
     keyed(log, (b"eve", b"deleted"), (b"eve", None))
     assert 4 not in log.keys.offsets(0, 6, tombstones=False)

@@ -14,7 +14,7 @@ from liftbridge.log.erasure import read_completed, write_completed
 
 
 def erase(log, *offsets):
-    return log.maintenance.erase(offsets, DiskBandwidthThrottle())
+    return log.erasure.erase(offsets, DiskBandwidthThrottle())
 
 
 def in_files(log, offset):
@@ -90,9 +90,9 @@ def test_retention_keeps_a_segment_that_an_erasure_has_sealed(tmp_path):
     log.writer.append(numbered(0, 20))
     log.hide((7,))
     erase(log, 7)
-    assert log.maintenance.retain(0, 20) == 0 and len(read_all(log)) == 19
+    assert log.retention.retain(0, 20) == 0 and len(read_all(log)) == 19
     log.writer.append(numbered(20, 100))
-    assert log.maintenance.retain(0, 120) == 1
+    assert log.retention.retain(0, 120) == 1
 
 
 def test_lost_note_counts_no_erasure_as_complete(tmp_path):

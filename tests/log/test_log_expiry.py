@@ -66,16 +66,16 @@ def test_segments_with_only_expired_records_are_removed(tmp_path):
     expiring(log, 100, 0)
     expiring(log, 100)
     assert len(segments(tmp_path)) == 4
-    assert log.maintenance.retain(99, 10) == 0
-    assert log.maintenance.retain(100, 10) == 1
-    assert log.maintenance.retain(299, 10) == 0
-    assert log.maintenance.retain(300, 3) == 0, "nothing above the limit goes"
-    assert log.maintenance.retain(300, 10) == 1
-    assert log.maintenance.retain(10**18, 10) == 0, "one record that stays keeps its segment"
+    assert log.retention.retain(99, 10) == 0
+    assert log.retention.retain(100, 10) == 1
+    assert log.retention.retain(299, 10) == 0
+    assert log.retention.retain(300, 3) == 0, "nothing above the limit goes"
+    assert log.retention.retain(300, 10) == 1
+    assert log.retention.retain(10**18, 10) == 0, "one record that stays keeps its segment"
     assert log.start_offset == 4
     log.close()
     log = open_log(tmp_path, segment_max_bytes=100)
-    assert log.maintenance.retain(10**18, 10) == 0
+    assert log.retention.retain(10**18, 10) == 0
     log.close()
 
 
@@ -101,5 +101,5 @@ def test_records_without_ttl_are_not_read_by_retention(tmp_path):
     log.writer.sync()
     for path in segments(tmp_path)[:2]:
         path.write_bytes(b"")  # nobody would notice but a reader
-    assert log.maintenance.retain(FAR, 10) == 0
+    assert log.retention.retain(FAR, 10) == 0
     log.close()

@@ -114,7 +114,7 @@ def test_log_fails_permanently_after_a_failed_sync(tmp_path):
     with pytest.raises(LogFailedError):
         log.writer.append(numbered(4, 2))
     with pytest.raises(LogFailedError):
-        log.maintenance.retain(10**18, 4)
+        log.retention.retain(10**18, 4)
     assert log.synced_offset == 2
     log.close()
     assert indexes(tmp_path) == [], "a failed log leaves no word that all was well"
@@ -154,7 +154,7 @@ def test_closed_log_refuses_all_operations(tmp_path):
     with pytest.raises(LogClosedError):
         log.reader.read_frames(0, 2, b"")
     with pytest.raises(LogClosedError):
-        log.maintenance.retain(0, 0)
+        log.retention.retain(0, 0)
 
 
 def test_log_on_a_read_only_file_system_can_be_read(tmp_path, monkeypatch):

@@ -78,7 +78,7 @@ def random_log(directory, rng):
             )
         log.writer.append(builder)
     if options.compact:
-        log.maintenance.compact(2 * 10**18, log.next_offset, UNTHROTTLED)
+        log.compaction.compact(2 * 10**18, log.next_offset, UNTHROTTLED)
     return log
 
 

@@ -66,7 +66,7 @@ class Replica:
         self.catch_up()
         if kind == "compacted":
             for log in (self.leader, self.log):
-                log.maintenance.compact(2**62, END, UNTHROTTLED)
+                log.compaction.compact(2**62, END, UNTHROTTLED)
                 assert len(read_all(log)) < END
         self.log.record_commit(committed, trusted=True)
         self.log.close()
@@ -162,7 +162,7 @@ def test_truncation_into_a_hole_keeps_the_rest_of_it(scratch, place, reopens):
     replica = Replica(scratch)
     first, following = replica.lose(place)
     end = following - 6
-    assert replica.log.maintenance.truncate(end) == end
+    assert replica.log.truncation.truncate(end) == end
     log = replica.reopen() if reopens else replica.log
     assert (log.holes, log.next_offset) == (((first, end),), end)
     assert log.epochs == tuple(each for each in replica.leader.epochs if each[1] < end)
@@ -199,10 +199,10 @@ def test_any_sequence_of_damage_and_use_ends_in_an_equal_log(scratch, seed):
             extend(leader, leader.next_offset + 6)
             replica.catch_up()
         elif step == "truncate" and not log.options.compact:
-            log.maintenance.truncate(chance.randrange(0, log.next_offset + 1, 3))
+            log.truncation.truncate(chance.randrange(0, log.next_offset + 1, 3))
         elif step == "fill" and (damage := damage_of(log)):
             offset, (hole, *_) = chance.choice(damage)
-            log.maintenance.fill(offset, copied_from(leader, hole.first_offset, hole.next_offset)[:1])
+            log.repair.fill(offset, copied_from(leader, hole.first_offset, hole.next_offset)[:1])
         elif step == "reopen":
             replica.reopen()
         log = replica.log
@@ -255,7 +255,7 @@ def test_first_hole_is_shortened_to_the_start_of_another_replica(scratch, kind, 
     replica = Replica(scratch, kind)
     _, following = replica.lose("start")
     start = following - rest
-    replica.log.maintenance.shorten_first_hole(start)
+    replica.log.retention.shorten_first_hole(start)
     for _ in range(2):
         log = replica.log
         assert (log.start_offset, log.promised.start) == (start, start)
@@ -271,7 +271,7 @@ def test_shortening_a_hole_keeps_the_batches_after_it(scratch):
     indexes(replica.directory)[0].unlink()
     log = replica.open()
     assert log.holes == ((0, 3),)
-    log.maintenance.shorten_first_hole(3)
+    log.retention.shorten_first_hole(3)
     assert log.promised.start == 3
     assert numbers(read_past_damage(replica.reopen())[0]) == list(range(3, END))
 
@@ -282,7 +282,7 @@ def test_given_up_hole_keeps_its_epochs_and_offsets(scratch, kind, place):
     replica = Replica(scratch, kind)
     first, following = replica.lose(place)
     log = replica.log
-    assert log.maintenance.fill(first, [given_up_range(first, following, log.epochs)]) == []
+    assert log.repair.fill(first, [given_up_range(first, following, log.epochs)]) == []
     extend(replica.leader, END + 6)
     replica.catch_up()
     replica.check(without=range(first, following))
@@ -292,10 +292,10 @@ def test_given_up_hole_keeps_its_epochs_and_offsets(scratch, kind, place):
 @pytest.mark.parametrize("kind", ["plain", "keyed"])
 def test_replica_that_has_given_up_messages_sets_them_aside(scratch, kind, given_up):
     replica = Replica(scratch, kind)
-    kept = replica.open().maintenance.give_up(*given_up, UNTHROTTLED)
+    kept = replica.open().erasure.give_up(*given_up, UNTHROTTLED)
     found = {each.offset for path in kept for each in read_records(LogInspector(path), pytest.fail)}
     assert found >= set(range(*given_up)) & set(range(END))
-    assert replica.log.maintenance.give_up(*given_up, UNTHROTTLED) == []
+    assert replica.log.erasure.give_up(*given_up, UNTHROTTLED) == []
     replica.check(without=range(*given_up))
 
 
@@ -304,7 +304,7 @@ def test_messages_of_a_damaged_segment_are_not_given_up(scratch):
     spoil(segments(replica.directory)[0], SEGMENT_HEADER + 200)
     log = replica.open()
     with pytest.raises(CorruptBatchError):
-        log.maintenance.give_up(3, 6, UNTHROTTLED)
+        log.erasure.give_up(3, 6, UNTHROTTLED)
     assert numbers(read_all(log, 3)) == list(range(3, END))
 
 

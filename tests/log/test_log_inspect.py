@@ -607,7 +607,7 @@ def test_truncation_across_segments_leaves_no_findings(tmp_path):
     for first in (0, 3, 6):
         for number in range(first, first + 5):
             log.writer.append(numbered(number, 1))
-        log.maintenance.truncate(first + 3)
+        log.truncation.truncate(first + 3)
     log.close()
     _, items = inspect(tmp_path)
     assert len(of(InspectedSegment, items)) == 4

@@ -44,17 +44,17 @@ def test_index_agrees_with_the_records_after_any_operations(tmp_path, seed):
         erased = [offset, max(0, log.keys.newest(choices.choice(KEYS)))]
         for each in (log, follower):
             if action == "truncate":
-                each.maintenance.truncate(offset)
+                each.truncation.truncate(offset)
             elif action == "compact":
-                each.maintenance.compact(
+                each.compaction.compact(
                     NOW + step * 10**9, committed, throttle, removal=DeletionRemoval(committed)
                 )
             elif action == "erase":
-                each.maintenance.erase(erased, throttle)
+                each.erasure.erase(erased, throttle)
             elif action == "drop":
-                each.maintenance.drop_before(offset // 2)
+                each.retention.drop_before(offset // 2)
             if action in ("compact", "drop", "index"):
-                each.maintenance.index_keys()
+                each.key_index.refresh()
         check(log)
         if step % 5 == 0:
             check(follower)
@@ -79,7 +79,7 @@ def filled(directory, **options):
     log = open_keyed(directory, segment_max_bytes=1, **options)
     for first in range(0, 12, 3):
         append(log, KEYS[first : first + 3])
-    log.maintenance.index_keys()
+    log.key_index.refresh()
     return log
 
 
@@ -125,7 +125,7 @@ def test_keys_that_damage_may_hide_are_unknown_until_the_repair(tmp_path):
     offset = append(log, [KEYS[0]])
     assert log.keys.newest(KEYS[0]) == offset
     payload, _ = intact.reader.read_batches(3, 1, 1)
-    assert log.maintenance.fill(3, [ReplicaBatchRange(3, 6, ReceivedBatches(payload, 3))]) == []
+    assert log.repair.fill(3, [ReplicaBatchRange(3, 6, ReceivedBatches(payload, 3))]) == []
     assert log.keys.is_complete
     check(log)
     log.close()
@@ -142,7 +142,7 @@ def test_files_show_no_hash_of_an_encrypted_or_erased_key(tmp_path):
         return sum(any(each in path.read_bytes() for path in directory.iterdir()) for each in hashes)
 
     assert found(tmp_path / "plain") == 3
-    plain.maintenance.erase([1], DiskBandwidthThrottle(0))
+    plain.erasure.erase([1], DiskBandwidthThrottle(0))
     assert found(tmp_path / "plain") == 2
     filled(tmp_path / "encrypted", encryption=True).close()
     assert found(tmp_path / "encrypted") == 0
@@ -171,11 +171,11 @@ def test_a_log_that_becomes_keyed_finds_its_older_records(tmp_path):
     log.configure(LogOptions(keyed=True, segment_max_bytes=500))
     append(log, KEYS[:2])
     assert log.keys.newest(KEYS[0]) == UNKNOWN_OFFSET
-    assert log.maintenance.has_outdated_keys()
-    log.maintenance.index_keys()
+    assert log.key_index.is_outdated()
+    log.key_index.refresh()
     append(log, KEYS[1:4])
     check(log)
-    log.maintenance.truncate(36)  # removes records that have no link
+    log.truncation.truncate(36)  # removes records that have no link
     check(log)
     log.close()
 
@@ -216,7 +216,7 @@ def test_damaged_log_can_be_truncated_at_any_offset(scratch, seed):
     log = open_keyed(scratch, **options)
     offset = choices.randrange(log.next_offset)
     try:
-        assert log.maintenance.truncate(offset) == offset
+        assert log.truncation.truncate(offset) == offset
         assert append(log, KEYS[:1]) == offset
     finally:
         log.close()

@@ -113,23 +113,23 @@ from keyed_helpers import KEYS, NOW, append, open_keyed
 from liftbridge.log import DiskBandwidthThrottle
 
 log = open_keyed(Path("log").absolute(), **{options!r})
-maintenance, throttle = log.maintenance, DiskBandwidthThrottle(0)
+throttle = DiskBandwidthThrottle(0)
 
 def write(*numbers):
     for number in numbers:
         append(log, [KEYS[number]] * 3)
-        maintenance.index_keys()
+        log.key_index.refresh()
     log.writer.sync()
 
 write(0, 1, 2, 0, 3, 4, 5)
-maintenance.truncate(9)
+log.truncation.truncate(9)
 write(6, 1, 7, 8)
-maintenance.erase([6, 7, 8], throttle)
-maintenance.compact(NOW + 1, log.next_offset, throttle)
-maintenance.index_keys()
+log.erasure.erase([6, 7, 8], throttle)
+log.compaction.compact(NOW + 1, log.next_offset, throttle)
+log.key_index.refresh()
 write(0, 9)
-maintenance.drop_before(15)
-maintenance.index_keys()
+log.retention.drop_before(15)
+log.key_index.refresh()
 log.close()
 """
 
@@ -173,7 +173,7 @@ def test_index_file_that_is_missing_cut_or_damaged_at_any_byte_is_rebuilt(scratc
     log = open_keyed(scratch, **options)
     for keys in (KEYS[:6], KEYS[4:], KEYS[:1]):
         append(log, keys)
-    log.maintenance.index_keys()
+    log.key_index.refresh()
     log.close()
     file = sorted(scratch.glob("*.keys"))[-1]
     content = file.read_bytes()

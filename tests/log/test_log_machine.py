@@ -149,7 +149,7 @@ class LogMachine(RuleBasedStateMachine):
         batches = [each for segment in self.segments for each in segment.batches]
         end = min((each.base for each in batches if each.base + len(each.records) > wanted), default=wanted)
         gone = [each for each in batches if each.base >= end] if offset <= self.next else []
-        assert self.log.maintenance.truncate(offset) == end
+        assert self.log.truncation.truncate(offset) == end
         if not gone:
             return
         for segment in self.segments:
@@ -193,11 +193,11 @@ class LogMachine(RuleBasedStateMachine):
         if self.model_old(self.now):
             self.segments.append(ModelSegment(self.next))
         gone = self.model_expired(limit)
-        if self.log.maintenance.retention_due_ns(self.now) > self.now:
+        if self.log.retention.due_ns(self.now) > self.now:
             assert gone == 0 and len(segments(self.directory)) == len(self.segments), (
                 "there was something to do"
             )
-        assert self.log.maintenance.retain(self.now, limit) == gone
+        assert self.log.retention.retain(self.now, limit) == gone
         del self.segments[:gone]
         assert len(segments(self.directory)) == len(self.segments)
 

@@ -9,7 +9,7 @@ from liftbridge.log.files import segment_path
 
 def compact(log, removed_below):
     end = log.next_offset
-    log.maintenance.compact(1, end, UNTHROTTLED, removal=DeletionRemoval(removed_below), required=end)
+    log.compaction.compact(1, end, UNTHROTTLED, removal=DeletionRemoval(removed_below), required=end)
 
 
 def files_before_a_deletion(directory, removed_below):
@@ -31,10 +31,10 @@ def test_old_segment_is_set_aside_only_if_a_deletion_was_removed(tmp_path, remov
     log = open_compacted(tmp_path, tombstones=True)
     if removed_below:
         assert list(log.holes) == [(0, 4)]
-        assert len(log.maintenance.existing_copies()) == 1
+        assert len(log.copies.existing()) == 1
     else:
         assert log.reader.has(2)
-        assert log.maintenance.clean_offset() == 0
+        assert log.compaction.clean_offset() == 0
     log.close()
 
 
@@ -42,6 +42,6 @@ def test_segment_of_an_interrupted_compaction_is_kept(tmp_path):
     _, state = files_before_a_deletion(tmp_path, 4)
     (tmp_path / "compaction").write_bytes(state)
     log = open_compacted(tmp_path, tombstones=True)
-    assert log.maintenance.clean_offset() == 3
+    assert log.compaction.clean_offset() == 3
     assert list(stored(tmp_path)) == [2]
     log.close()

@@ -161,10 +161,10 @@ def test_all_operations_work_on_a_log_without_descriptor(tmp_path):
     assert rested().writer.append(numbered(3, 2), epoch=7) == 3
     assert rested().epochs == ((0, 0), (7, 3)) or rested().epochs == ((7, 3),)
     assert rested().reader.offset_at_or_after(2_000) == 2
-    assert rested().maintenance.truncate(3) == 3
+    assert rested().truncation.truncate(3) == 3
     assert len(values(rested())) == 3
     assert rested().writer.append(numbered(3, 2), epoch=8) == 3
-    rested().maintenance.retain(100_000, 5)
+    rested().retention.retain(100_000, 5)
     assert len(segments(tmp_path)) == 3, "what is old is sealed, also when it is at rest"
     assert rested().writer.append(numbered(5, 1), epoch=8) == 5
     assert rested().writer.sync() == 6

@@ -2,6 +2,7 @@
 
 import errno
 import os
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
@@ -89,16 +90,16 @@ def test_entry_follows_commits_syncs_and_truncations(directory):
     assert not log.record_commit(99, trusted=True)
     log.record_commit(2, trusted=True)
     assert log.promised == ManifestEntry(12, 12, 11_000, 0, True, ((1, 0), (2, 4), (3, 8)))
-    assert log.maintenance.truncate(7) == 6
+    assert log.truncation.truncate(7) == 6
     assert stored(directory) == ManifestEntry(6, 6, 11_000, 0, True, ((1, 0), (2, 4)))
-    log.maintenance.begin_at(50)
+    log.truncation.begin_at(50)
     assert stored(directory) == ManifestEntry(start=50)
     log.close()
 
 
 def test_retention_stores_the_new_start(directory):
     log = build(directory, retention_max_messages=4)
-    assert log.maintenance.retain(0, 10) == 3
+    assert log.retention.retain(0, 10) == 3
     assert stored(directory).start == log.start_offset == 6
     log.close()
     log = reopen(directory, replicated=True)
@@ -112,8 +113,8 @@ def test_log_that_is_truncated_to_its_start_has_no_epoch(directory):
     for base in (0, 2):
         log.writer.append(numbered(base, 2), 5)
     log.record_commit(4, trusted=True)
-    log.maintenance.drop_before(2)
-    log.maintenance.truncate(2)
+    log.retention.drop_before(2)
+    log.truncation.truncate(2)
     log.close()
     log = reopen(directory)
     assert (log.epochs, log.last_epoch) == ((), 0)
@@ -223,7 +224,7 @@ def test_one_of_two_notes_is_enough(directory, name, other):
     log.close()
 
 
-@pytest.mark.parametrize("removal", ["drop_before", "truncate"])
+@pytest.mark.parametrize("removal", ["retention.drop_before", "truncation.truncate"])
 def test_notes_stay_for_a_rollback_until_they_would_be_wrong(directory, removal):
     build(directory, open_log).close()
     notes = {"start": 0, "start.copy": 0, "incomplete": 11}
@@ -232,11 +233,11 @@ def test_notes_stay_for_a_rollback_until_they_would_be_wrong(directory, removal)
     log = reopen(directory)
     assert log.holes == ((10, 12),)
     assert all((directory / name).exists() for name in notes)
-    getattr(log.maintenance, removal)(4)
+    attrgetter(removal)(log)(4)
     assert not any((directory / name).exists() for name in notes)
     log.close()
     log = reopen(directory)
-    assert (log.start_offset, log.holes) == ((4, ((10, 12),)) if removal == "drop_before" else (0, ()))
+    assert (log.start_offset, log.holes) == ((0, ()) if "truncate" in removal else (4, ((10, 12),)))
     log.close()
 
 
@@ -261,7 +262,7 @@ def test_offsets_before_the_first_file_of_a_replica_are_doubtful_until_decided(d
         assert (log.holes, log.doubtful_end, stored(directory).start) == (((0, 6),), 4, UNKNOWN_START)
         log.close()
     log = reopen(directory, replicated=True)
-    log.maintenance.shorten_first_hole(4)
+    log.retention.shorten_first_hole(4)
     assert (log.holes, log.doubtful_end, stored(directory).start) == (((4, 6),), 0, 4)
     log.close()
 
@@ -288,7 +289,7 @@ def test_retention_works_on_a_full_disk(directory, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr("liftbridge.log.manifest.write_all", full)
-        assert log.maintenance.retain(0, 10) == 3
+        assert log.retention.retain(0, 10) == 3
     assert stored(directory) is None
     assert len(segments(directory)) == 2
     log.close()

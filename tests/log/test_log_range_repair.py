@@ -173,7 +173,7 @@ def test_offsets_removed_on_the_source_are_removed_by_repair(tmp_path):
     leader = build(tmp_path / "leader")
     log = follow(leader, tmp_path / "log")
     lose(log, 0, 3, 6)
-    leader.maintenance.drop_before(20)
+    leader.retention.drop_before(20)
     start = leader.start_offset
     assert 9 <= start <= 20
     repair(log, leader)
@@ -218,11 +218,11 @@ def test_batches_of_a_wrong_epoch_are_rejected(tmp_path):
     before = {path.name: path.read_bytes() for path in segments(tmp_path / "log")}
     for epoch in (1, 99):
         other = open_log(tmp_path / f"other{epoch}")
-        other.maintenance.begin_at(27)
+        other.truncation.begin_at(27)
         other.writer.append(numbered(27, 3), epoch=epoch)
         payload, _ = other.reader.read_batches(27, epoch)
         with pytest.raises(RangeMismatchError, match=f"epoch {epoch}"):
-            log.maintenance.fill(27, [ReplicaBatchRange(27, 30, ReceivedBatches(payload, 27))])
+            log.repair.fill(27, [ReplicaBatchRange(27, 30, ReceivedBatches(payload, 27))])
         other.close()
     assert {path.name: path.read_bytes() for path in segments(tmp_path / "log")} == before
     repair(log, leader)
@@ -237,7 +237,7 @@ def test_repair_does_not_replace_intact_messages(tmp_path):
         other.writer.append(numbered(n, 3, size=21), epoch=0)
     lose(log, 3)
     copied = copied_from(other, 0, 3) + copied_from(leader, 3, 6) + copied_from(other, 6, 30)
-    assert log.maintenance.fill(3, copied) == []
+    assert log.repair.fill(3, copied) == []
     assert all(len(message.value) < 24 for message in read_all(log))
     check_whole(log, tmp_path / "log")
 
@@ -308,7 +308,7 @@ def test_lost_offsets_stay_known_after_truncation_inside_damage(scratch, seed):
     path = chance.choice(segments(scratch / "log"))
     spoil(path, SEGMENT_HEADER + 90)
     for offset, damage in damage_of(log):
-        log.maintenance.fill(offset, copied_from(leader, damage[0].first_offset, damage[0].next_offset))
+        log.repair.fill(offset, copied_from(leader, damage[0].first_offset, damage[0].next_offset))
     log.close()
     for path in segments(scratch / "log")[-chance.randint(1, 2) :]:
         path.unlink()
@@ -316,7 +316,7 @@ def test_lost_offsets_stay_known_after_truncation_inside_damage(scratch, seed):
     damaged = check_past_damage(log, RECORDS)
     assert damaged
     cut = chance.randint(min(damaged), RECORDS - 1)
-    end = log.maintenance.truncate(cut)
+    end = log.truncation.truncate(cut)
     lost = {offset for offset in damaged if offset < end}
     assert check_past_damage(log, end) == lost
     log.close()

@@ -223,8 +223,8 @@ def test_damage_ends_when_truncation_or_retention_removes_it(scratch):
     files[-2].unlink()
     log = open_log(scratch, manifest=starting_at(0), **LIMITS)
     older, newer = log.damage
-    log.maintenance.truncate(newer.first_offset)
+    log.truncation.truncate(newer.first_offset)
     assert log.damage == (older,)
-    log.maintenance.drop_before(older.next_offset)
+    log.retention.drop_before(older.next_offset)
     assert log.damage == ()
     log.close()

@@ -194,7 +194,7 @@ def test_offsets_removed_by_compaction_are_not_a_gap(tmp_path):
             batch(Record(b"v" * 200, 1000 * (10 * round_ + n), key=key) for n in range(10)), 1
         )
     leader.writer.sync()
-    leader.maintenance.compact(NEVER, leader.next_offset, UNTHROTTLED)
+    leader.compaction.compact(NEVER, leader.next_offset, UNTHROTTLED)
     assert len(read_all(leader)) < 100
     fetch_all(leader, follower)
     check_same(leader, follower)
@@ -216,7 +216,7 @@ def test_fetch_of_removed_offsets_continues_at_the_log_start(tmp_path):
         if first == 50:
             fetch_all(leader, follower)
     leader.writer.sync()
-    leader.maintenance.retain(0, leader.next_offset)
+    leader.retention.retain(0, leader.next_offset)
     assert leader.start_offset > 60
     fetch_all(leader, follower)
     check_same(leader, follower)
@@ -298,7 +298,7 @@ def test_log_can_restart_at_any_offset(tmp_path, content, offset):
     log = open_log(tmp_path / "a")
     for first in range(0, content, 10):
         log.writer.append(numbered(first, 10), 4)
-    log.maintenance.begin_at(offset)
+    log.truncation.begin_at(offset)
     for _ in range(2):
         assert (log.start_offset, log.next_offset, log.last_epoch) == (offset, offset, 0)
         assert log.epochs == ()
@@ -373,12 +373,12 @@ class ReplicaMachine(RuleBasedStateMachine):
     @rule()
     def compact(self):
         self.leader.writer.sync()
-        self.leader.maintenance.compact(NEVER, self.leader.next_offset, UNTHROTTLED)
+        self.leader.compaction.compact(NEVER, self.leader.next_offset, UNTHROTTLED)
 
     @rule()
     def retain(self):
         self.leader.writer.sync()
-        self.leader.maintenance.retain(0, self.leader.next_offset)
+        self.leader.retention.retain(0, self.leader.next_offset)
 
     @rule(name=st.sampled_from(["leader", "follower"]))
     def reopen(self, name):
@@ -389,12 +389,12 @@ class ReplicaMachine(RuleBasedStateMachine):
     @rule(part=st.floats(0, 1))
     def truncate(self, part):
         start, end = self.follower.start_offset, self.follower.next_offset
-        self.follower.maintenance.truncate(start + round((end - start) * part))
+        self.follower.truncation.truncate(start + round((end - start) * part))
 
     @precondition(lambda self: self.follower.next_offset < self.leader.start_offset)
     @rule()
     def begin_at(self):
-        self.follower.maintenance.begin_at(self.leader.start_offset)
+        self.follower.truncation.begin_at(self.leader.start_offset)
 
     @rule()
     def catch_up(self):

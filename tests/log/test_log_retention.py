@@ -34,7 +34,7 @@ def build(directory, count=5, **options):
 
 def test_log_without_limits_keeps_everything(tmp_path):
     log = build(tmp_path)
-    assert log.maintenance.retain(10**18, 10) == 0
+    assert log.retention.retain(10**18, 10) == 0
     assert log.start_offset == 0
     log.close()
 
@@ -44,7 +44,7 @@ def test_log_without_limits_keeps_everything(tmp_path):
 )
 def test_message_limit_removes_old_segments(tmp_path, limit, start):
     log = build(tmp_path, retention_max_messages=limit)
-    assert log.maintenance.retain(0, 10) == start // 2
+    assert log.retention.retain(0, 10) == start // 2
     assert (log.start_offset, log.next_offset) == (start, 10)
     assert numbers(read_all(log)) == list(range(start, 10))
     assert [int(path.stem) for path in segments(tmp_path)] == list(range(start, 10, 2))
@@ -54,7 +54,7 @@ def test_message_limit_removes_old_segments(tmp_path, limit, start):
 @pytest.mark.parametrize(("limit", "start"), [(sum(SIZES), 0), (sum(SIZES) - 1, 2), (SIZES[-1], 8), (1, 8)])
 def test_byte_limit_removes_old_segments(tmp_path, limit, start):
     log = build(tmp_path, retention_max_bytes=limit)
-    log.maintenance.retain(0, 10)
+    log.retention.retain(0, 10)
     assert log.start_offset == start
     assert log.size_bytes == sum(SIZES[start // 2 :])
     log.close()
@@ -65,7 +65,7 @@ def test_byte_limit_removes_old_segments(tmp_path, limit, start):
 )
 def test_age_limit_depends_on_the_last_record_of_a_segment(tmp_path, now, start):
     log = build(tmp_path, retention_max_age_ns=500)
-    log.maintenance.retain(now, 10)
+    log.retention.retain(now, 10)
     assert log.start_offset == start
     log.close()
 
@@ -75,22 +75,22 @@ def test_old_timestamps_count_only_once_the_segment_has_been_here_for_a_while(tm
     created = 10**18
     log = create_log_at(created, tmp_path, segment_max_age_ns=max_age, retention_max_age_ns=max_age)
     log.writer.append(numbered(0, 2))
-    assert log.maintenance.retain(created + kept_for, 2) == 0
-    assert log.maintenance.retain(created + kept_for + 1, 2) == 1
+    assert log.retention.retain(created + kept_for, 2) == 0
+    assert log.retention.retain(created + kept_for + 1, 2) == 1
     log.close()
 
 
 @pytest.mark.parametrize(("limit_offset", "start"), [(0, 0), (1, 0), (2, 2), (5, 4), (100, 8)])
 def test_uncommitted_records_are_not_removed(tmp_path, limit_offset, start):
     log = build(tmp_path, retention_max_messages=1)
-    log.maintenance.retain(0, limit_offset)
+    log.retention.retain(0, limit_offset)
     assert log.start_offset == start
     log.close()
 
 
 def test_log_start_survives_restart(tmp_path):
     log = build(tmp_path, retention_max_messages=4)
-    log.maintenance.retain(0, 10)
+    log.retention.retain(0, 10)
     for _ in range(2):
         log = open_log(tmp_path, segment_max_bytes=1)
         assert (log.start_offset, log.next_offset) == (6, 10)
@@ -105,18 +105,18 @@ def test_log_start_survives_restart(tmp_path):
 def test_an_idle_active_segment_is_sealed_by_age_and_then_expires(tmp_path):
     log = create_log_at(0, tmp_path, segment_max_age_ns=1000, retention_max_age_ns=5000)
     log.writer.append(numbered(1, 3))  # the first is at 1000, the last at 3000
-    assert log.maintenance.retain(1999, 3) == 0
+    assert log.retention.retain(1999, 3) == 0
     assert len(segments(tmp_path)) == 1
-    assert log.maintenance.retain(2000, 3) == 0
+    assert log.retention.retain(2000, 3) == 0
     assert len(segments(tmp_path)) == 2
     assert not log.writer.unsynced
     assert (log.start_offset, log.next_offset, log.synced_offset) == (0, 3, 3)
     assert log.reader.offset_at_or_after(1500) == 1, "an empty active segment hides nothing from a search"
     assert log.reader.offset_at_or_after(3001) == 3
-    assert log.maintenance.retain(8000, 3) == 0
-    assert log.maintenance.retain(8001, 3) == 1
+    assert log.retention.retain(8000, 3) == 0
+    assert log.retention.retain(8001, 3) == 1
     assert (log.start_offset, log.next_offset, log.size_bytes) == (3, 3, 0)
-    assert log.maintenance.retain(10**12, 3) == 0
+    assert log.retention.retain(10**12, 3) == 0
     assert len(segments(tmp_path)) == 1, "an empty segment is never sealed"
     log.close()
     log = open_log(tmp_path)
@@ -140,7 +140,7 @@ def test_reader_of_a_removed_segment_continues_at_the_log_start(tmp_path):
     sealed = log.segments.sealed[0]
     held = SHARED.open_segments.get(sealed)
     before = log.segments
-    log.maintenance.retain(0, 10)
+    log.retention.retain(0, 10)
     assert not sealed.path.exists()
     assert numbers(messages(held.read_frames(0, 2, PREFIX)[0])) == [0, 1], "who holds it can still read it"
     # A read that looked up its segment before it was removed finds the file gone, and begins again.
@@ -206,7 +206,7 @@ def test_append_read_sync_and_retain_work_concurrently(tmp_path):
         assert log.synced_offset >= before
 
     def retain():
-        log.maintenance.retain(0, log.synced_offset)
+        log.retention.retain(0, log.synced_offset)
 
     threads = [guarded(work) for work in (read, read_back, search, sync, retain)]
     for thread in threads:
@@ -221,7 +221,7 @@ def test_append_read_sync_and_retain_work_concurrently(tmp_path):
     if errors:
         raise errors[0]
     log.writer.sync()
-    log.maintenance.retain(0, 6000)
+    log.retention.retain(0, 6000)
     assert log.next_offset - log.start_offset <= 300
     log.close()
     assert open_log(tmp_path).next_offset == 6000

@@ -51,7 +51,7 @@ def test_files_that_a_running_truncation_has_deleted_are_no_damage(tmp_path, mon
     monkeypatch.setattr(reader, "examine", examine_and_tell)
     monkeypatch.setattr(truncation, "write_segment", write_after_a_look)
     with ThreadPoolExecutor(1) as pool:
-        log.maintenance.truncate(0)
+        log.truncation.truncate(0)
         assert found[0].result() == []
     log.close()
 
@@ -135,7 +135,7 @@ def test_digests_depend_only_on_messages(tmp_path):
     own = digests_of(leader)
     assert len(own) == 16 * RECORDS
     assert digests_of(log) == own
-    log.maintenance.drop_before(20)
+    log.retention.drop_before(20)
     assert len(digests_of(log)) < len(own)
     assert differing_digests(own, digests_of(log)) == []
     changed = bytearray(own)

@@ -16,14 +16,14 @@ RECORDS, START = 100, 28  # the shift needs three steps
 SHORTEN = f"""
 import errno
 from log_helpers import open_recorded
-from liftbridge.log import maintenance
+from liftbridge.log import shortening
 
 def copy_end(*_):
     raise OSError(errno.ENOSPC, "No space left on device")
 
-maintenance.copy_end = copy_end
+shortening.copy_end = copy_end
 log = open_recorded(Path("log").absolute(), True, retention_max_messages=96)
-log.maintenance.retain(0, {RECORDS})
+log.retention.retain(0, {RECORDS})
 assert log.start_offset == {START}
 """
 

@@ -347,7 +347,7 @@ def test_closing_during_a_compaction_ends_it(scratch):
         throttle = Closing()
         throttle.left = pieces
         try:
-            log.maintenance.compact(HOUR, log.next_offset, throttle)
+            log.compaction.compact(HOUR, log.next_offset, throttle)
         except LogClosedError:
             check_recovered(directory, before, end).close()
             continue
@@ -423,7 +423,7 @@ def test_append_read_search_retain_and_compact_work_concurrently(tmp_path):
     def clean():
         log.writer.sync()
         runs.append(compact(log, now_ns=HOUR))
-        log.maintenance.retain(HOUR, log.synced_offset)
+        log.retention.retain(HOUR, log.synced_offset)
         cleaned.set()
 
     threads = [guarded(work) for work in (read, read_back, search, clean)]
@@ -446,7 +446,7 @@ def test_append_read_search_retain_and_compact_work_concurrently(tmp_path):
     assert sum(run.records_removed for run in runs) > 1000
     log.writer.sync()
     (tmp_path / STATE_NAME).unlink()
-    log.maintenance.compact(HOUR, log.next_offset, UNTHROTTLED)
+    log.compaction.compact(HOUR, log.next_offset, UNTHROTTLED)
     keys = [m.key for m in read_all(log) if m.offset < log.segments.active.base_offset]
     assert len(keys) == len(set(keys))
     log.close()

@@ -32,8 +32,8 @@ def test_copy_has_what_the_truncation_removes(scratch, monkeypatch, kind):
     erased = list(range(1, RECORDS, 6)) if kind == "sparse" else []
     for offset in range(0, RECORDS, 2):
         log = build(scratch / str(offset), **options.get(kind, {}))
-        log.maintenance.erase(erased, DiskBandwidthThrottle())
-        kept, end = log.maintenance.set_aside(offset), log.maintenance.truncate(offset)
+        log.erasure.erase(erased, DiskBandwidthThrottle())
+        kept, end = log.truncation.set_aside(offset), log.truncation.truncate(offset)
         log.writer.append(numbered(end, 2, size=99), log.last_epoch)
         log.close()
         assert offsets_in(kept) == [each for each in range(end, RECORDS) if each not in erased]
@@ -47,14 +47,14 @@ def test_copy_has_what_the_truncation_removes(scratch, monkeypatch, kind):
 def test_nothing_is_set_aside_without_a_message(scratch):
     log = build(scratch)
     log.writer.begin_epoch(99)
-    assert log.maintenance.set_aside(RECORDS) is log.maintenance.set_aside(RECORDS + 1) is None
+    assert log.truncation.set_aside(RECORDS) is log.truncation.set_aside(RECORDS + 1) is None
     log.close()
 
 
 def test_two_copies_at_the_same_time_get_two_names(scratch, monkeypatch):
     log = build(scratch)
     monkeypatch.setattr(time, "time_ns", lambda: 5)
-    assert log.maintenance.set_aside(30) != log.maintenance.set_aside(30)
+    assert log.truncation.set_aside(30) != log.truncation.set_aside(30)
     log.close()
 
 
@@ -65,7 +65,7 @@ def test_failed_copy_leaves_nothing_behind(scratch, monkeypatch):
     log = build(scratch)
     monkeypatch.setattr("liftbridge.log.set_aside.replace_log_file", full)
     with pytest.raises(OSError, match="No space"):
-        log.maintenance.set_aside(3)
+        log.truncation.set_aside(3)
     assert not list(scratch.glob("*.truncated"))
     assert numbers(read_all(log)) == list(range(RECORDS))
     log.close()
@@ -87,11 +87,11 @@ def test_reserve_lets_a_full_disk_truncate_only_a_little(tmp_path, monkeypatch, 
     log._state.shared.with_reserve = partial(reserve.write_with_reserve, tmp_path)
     monkeypatch.setattr("liftbridge.log.set_aside.replace_log_file", needs_reserve)
     if size == 100:
-        assert offsets_in(log.maintenance.set_aside(1)) == [1, 2]
-        assert log.maintenance.truncate(1) == 1
+        assert offsets_in(log.truncation.set_aside(1)) == [1, 2]
+        assert log.truncation.truncate(1) == 1
     else:
         with pytest.raises(OSError, match="No space"):
-            log.maintenance.set_aside(1)
+            log.truncation.set_aside(1)
     log.close()
 
 
@@ -99,30 +99,29 @@ def test_reserve_lets_a_full_disk_truncate_only_a_little(tmp_path, monkeypatch, 
 @pytest.mark.parametrize("cause", ["age", "retention", "purge", "erasure", "operator"])
 def test_copy_is_deleted_when_its_messages_would_be(scratch, cause, reopens):
     log = build(scratch)
-    kept = log.maintenance.set_aside(30)
-    log.maintenance.truncate(30)
+    kept = log.truncation.set_aside(30)
+    log.truncation.truncate(30)
     log.writer.append(numbered(30, 9), log.last_epoch)
     if reopens:
         log.close()
         log = open_log(scratch, **LIMITS)
-    maintenance = log.maintenance
     last_ns = int(kept.stem.partition("-")[2]) + KEPT_DAYS * 86400 * 10**9
-    maintenance.erase([29], DiskBandwidthThrottle())
-    maintenance.drop_before(30)
-    assert maintenance.copies_due_ns(30) > last_ns
-    maintenance.drop_expired_copies(last_ns, 30)
+    log.erasure.erase([29], DiskBandwidthThrottle())
+    log.retention.drop_before(30)
+    assert log.copies.due_ns(30) > last_ns
+    log.copies.drop_expired(last_ns, 30)
     assert kept.exists()
     if cause == "erasure":
-        maintenance.erase([45], DiskBandwidthThrottle())  # only the copy has this offset
+        log.erasure.erase([45], DiskBandwidthThrottle())  # only the copy has this offset
     else:
         if cause == "retention":
-            maintenance.drop_before(39)
+            log.retention.drop_before(39)
         elif cause == "operator":
             shutil.rmtree(kept)
         due = last_ns + (cause in ("age", "operator")), 31 if cause == "purge" else 0
-        assert maintenance.copies_due_ns(due[1]) <= due[0]
-        maintenance.drop_expired_copies(*due)
-    assert not kept.exists() and maintenance.copies_due_ns(99) > 2**62
+        assert log.copies.due_ns(due[1]) <= due[0]
+        log.copies.drop_expired(*due)
+    assert not kept.exists() and log.copies.due_ns(99) > 2**62
     log.close()
 
 

@@ -9,7 +9,7 @@ import pytest
 from log_helpers import STREAM, numbered, numbers, open_log, read_all
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, truncation_boundary
-from liftbridge.log import Log, LogError, LogOptions, SharedLogResources, maintenance, segment_shift
+from liftbridge.log import Log, LogError, LogOptions, SharedLogResources, segment_shift, shortening
 from liftbridge.log.accept_loss import repair
 from liftbridge.log.files import segment_path
 from liftbridge.log.inspect import InspectionFinding, LogInspector
@@ -29,15 +29,15 @@ def log(tmp_path, monkeypatch):
     with closing(open_log(tmp_path / "log")) as log:
         for first in range(0, RECORDS, 2):
             log.writer.append(numbered(first, 2, 1000))
-    monkeypatch.setattr(maintenance, "copy_end", fail_as_full)
+    monkeypatch.setattr(shortening, "copy_end", fail_as_full)
     with closing(open_log(tmp_path / "log", retention_max_messages=96)) as log:
         yield log
 
 
 def test_repair_keeps_a_segment_whose_shift_was_interrupted(log, tmp_path, monkeypatch):
-    monkeypatch.setattr(maintenance, "finish_shift", fail_as_full)
+    monkeypatch.setattr(shortening, "finish_shift", fail_as_full)
     with pytest.raises(LogError):
-        log.maintenance.retain(0, RECORDS)
+        log.retention.retain(0, RECORDS)
     log.close()
     state = log.reader._state
     assert (
@@ -50,7 +50,7 @@ def test_repair_keeps_a_segment_whose_shift_was_interrupted(log, tmp_path, monke
 def test_log_stays_usable_if_overwriting_needs_space(log, monkeypatch):
     monkeypatch.setattr(segment_shift, "write_all", fail_as_full)
     with pytest.raises(OSError, match="No space"):
-        log.maintenance.retain(0, RECORDS)
+        log.retention.retain(0, RECORDS)
     assert log.failed is None
     assert numbers(read_all(log)) == list(range(RECORDS))
 
@@ -81,14 +81,14 @@ class FullXfs:
 
 @pytest.mark.parametrize(("renames", "start"), [(0, 0), (1, 0), (2, START)])
 def test_shift_needs_no_space_once_it_has_begun(log, tmp_path, monkeypatch, renames, start):
-    log.maintenance._seal(0)
+    log.writer.seal(0)
     with monkeypatch.context() as patch:
         log.reader._state.shared.with_reserve = FullXfs(patch, renames).with_reserve
         if start:
-            log.maintenance.retain(0, RECORDS)
+            log.retention.retain(0, RECORDS)
         else:
             with pytest.raises(OSError, match="has used up its reserve"):
-                log.maintenance.retain(0, RECORDS)
+                log.retention.retain(0, RECORDS)
     assert log.failed is None and not list(tmp_path.glob("log/*shift*"))
     assert numbers(read_all(log)) == list(range(start, RECORDS))
 
@@ -98,7 +98,7 @@ def test_shift_that_release_0_8_0_could_not_continue_is_completed(log, tmp_path,
     """That release failed at the rename after a step, which it had copied."""
     active = log.reader._state.segments.active
     path, end, (position, _) = active.path, active.end, truncation_boundary(active, START)
-    log.maintenance._seal(0)
+    log.writer.seal(0)
     log.close()
     content, step = bytearray(path.read_bytes()[:end]), position - SEGMENT_HEADER_BYTES
     moved = content[position : position + (steps + 1) * step]
@@ -128,8 +128,8 @@ def test_note_of_a_failed_attempt_does_not_shift_a_later_copy(log, tmp_path, mon
         segment_shift.finish_shift(path)
 
     notes = {}
-    monkeypatch.setattr(maintenance, "finish_shift", keep_note_and_finish)
-    log.maintenance.retain(0, RECORDS)
+    monkeypatch.setattr(shortening, "finish_shift", keep_note_and_finish)
+    log.retention.retain(0, RECORDS)
     log.close()
     ((note, content),) = notes.items()
     note.write_bytes(content)
@@ -139,9 +139,9 @@ def test_note_of_a_failed_attempt_does_not_shift_a_later_copy(log, tmp_path, mon
 
 @pytest.mark.parametrize("live", [False, True])
 def test_inspector_names_the_shift_instead_of_reading_its_segment(log, tmp_path, monkeypatch, live):
-    monkeypatch.setattr(maintenance, "finish_shift", fail_as_full)
+    monkeypatch.setattr(shortening, "finish_shift", fail_as_full)
     with pytest.raises(LogError):
-        log.maintenance.retain(0, RECORDS)
+        log.retention.retain(0, RECORDS)
     items = LogInspector(tmp_path / "log", live=live).items()
     (damage,) = [each for each in items if isinstance(each, InspectionFinding) and each.damage]
     assert damage.kind == "unreadable" and "log repair" in damage.advice
@@ -151,7 +151,7 @@ def test_read_of_the_active_segment_restarts_after_it_is_sealed_and_shifted(log,
     read = type(log.reader)._read_around_damage
 
     def shift_and_read(*arguments):
-        log.maintenance.retain(0, RECORDS)
+        log.retention.retain(0, RECORDS)
         return read(*arguments)
 
     monkeypatch.setattr(type(log.reader), "_read_around_damage", shift_and_read)

@@ -14,8 +14,8 @@ from liftbridge.log import (
     LogFailedError,
     LogOptions,
     MasterKeyring,
-    maintenance,
     segment_shift,
+    shortening,
     size_limits,
     writer,
 )
@@ -34,7 +34,7 @@ def fill(log, count, *, retain=False):
     for _ in range(count // 2):
         log.writer.append(numbered(log.next_offset, 2, MESSAGE))
         if retain:
-            log.maintenance.retain(0, log.next_offset)
+            log.retention.retain(0, log.next_offset)
 
 
 def kept(log) -> int:
@@ -75,11 +75,11 @@ def test_new_limit_shortens_the_active_segment(tmp_path, limit):
     log = open_log(tmp_path)
     fill(log, 500)
     log.configure(LogOptions(**limit))
-    assert log.maintenance.exceeds_limits()
-    assert log.maintenance.retention_due_ns(0) == 0
-    log.maintenance.retain(0, 100)
+    assert log.retention.exceeds_limits()
+    assert log.retention.due_ns(0) == 0
+    log.retention.retain(0, 100)
     assert log.start_offset == 100, "what is not committed stays"
-    log.maintenance.retain(0, 500)
+    log.retention.retain(0, 500)
     count = kept(log)
     assert 28 <= count <= 30 if limit in SMALL_LIMITS else count == 2
     assert on_disk(tmp_path) < 40 * MESSAGE
@@ -93,10 +93,10 @@ def test_new_limit_shortens_the_active_segment(tmp_path, limit):
 def test_follower_shortens_its_segment_to_the_start_of_the_leader(tmp_path):
     log = open_log(tmp_path)
     fill(log, 100)
-    assert not log.maintenance.ends_before(71)
+    assert not log.retention.ends_before(71)
     log.configure(LogOptions(retention_max_messages=40))
-    assert log.maintenance.ends_before(71)
-    log.maintenance.drop_before(71)
+    assert log.retention.ends_before(71)
+    log.retention.drop_before(71)
     assert kept(log) == 30
     log.close()
 
@@ -118,8 +118,8 @@ def test_crash_at_any_step_of_shortening_leaves_a_whole_log(tmp_path, monkeypatc
 
     monkeypatch.setattr(manifest, "flush_before_deletion", copying(manifest.flush_before_deletion))
     for name in "copy_end", "sync_directory":
-        monkeypatch.setattr(maintenance, name, copying(getattr(maintenance, name)))
-    log.maintenance.retain(0, 100)
+        monkeypatch.setattr(shortening, name, copying(getattr(shortening, name)))
+    log.retention.retain(0, 100)
     log.close()
     starts = []
     for copy in copies:
@@ -139,8 +139,8 @@ def test_segment_is_not_copied_without_the_manifest(tmp_path, monkeypatch):
     log = open_log(tmp_path / "log", manifest=Manifest(tmp_path / "manifest"), retention_max_messages=40)
     fill(log, 100)
     monkeypatch.setattr("liftbridge.log.manifest.sync_data", full)
-    monkeypatch.setattr(maintenance, "copy_end", None)
-    log.maintenance.retain(0, 100)
+    monkeypatch.setattr(shortening, "copy_end", None)
+    log.retention.retain(0, 100)
     assert kept(log) == 30
     log.close()
 
@@ -153,7 +153,7 @@ def test_shift_on_a_full_disk_leaves_the_same_file_as_a_copy(tmp_path, monkeypat
     shutil.copytree(tmp_path / "copied", tmp_path / "shifted")
     for name in "copied", "shifted":
         log = open_log(tmp_path / name, retention_max_messages=limit)
-        log.maintenance.retain(0, 100)
+        log.retention.retain(0, 100)
         assert kept(log) == limit * 3 // 4
         log.close()
         assert not [
@@ -170,7 +170,7 @@ def test_read_that_a_shift_overtakes_is_repeated(tmp_path, monkeypatch, read, of
     """The batches have equal sizes, so the reader finds another valid one where it looks."""
     log = open_log(tmp_path, retention_max_messages=40)
     fill(log, 100)
-    log.maintenance.retain(0, 0)  # seals the segment
+    log.retention.retain(0, 0)  # seals the segment
     reads = {
         "forwards": partial(log.reader.read_frames, offset, 100, b""),
         "backwards": partial(log.reader.read_frames_reverse, offset, 0, b""),
@@ -180,7 +180,7 @@ def test_read_that_a_shift_overtakes_is_repeated(tmp_path, monkeypatch, read, of
 
     def shift_first(*arguments):
         monkeypatch.setattr(LogReader, "_read_around_damage", original)
-        log.maintenance.retain(0, 100)
+        log.retention.retain(0, 100)
         return original(*arguments)
 
     monkeypatch.setattr(size_limits, "write_all", full)
@@ -197,7 +197,7 @@ def test_failed_shift_is_reported_and_completed_by_recovery(tmp_path, monkeypatc
         patch.setattr(size_limits, "write_all", full)
         patch.setattr(segment_shift, "sync_directory", full)
         with pytest.raises(LogFailedError, match="No space"):
-            log.maintenance.retain(0, 100)
+            log.retention.retain(0, 100)
     log.close()
     findings = [each for each in LogInspector(tmp_path).items() if isinstance(each, InspectionFinding)]
     (damage,) = [each for each in findings if each.damage]
@@ -213,7 +213,7 @@ def test_older_segments_make_room_for_sealing_the_active_one(tmp_path, monkeypat
     log.configure(LogOptions(retention_max_messages=20))
     first, create = segments(tmp_path)[0], writer.create_segment
     monkeypatch.setattr(writer, "create_segment", lambda *each: full() if first.exists() else create(*each))
-    log.maintenance.retain(0, 100)
+    log.retention.retain(0, 100)
     assert 14 <= kept(log) <= 16
     log.close()
 
@@ -229,9 +229,9 @@ def test_segment_that_may_not_be_shifted_stays_whole_on_a_full_disk(tmp_path, mo
     with monkeypatch.context() as patch:
         patch.setattr(size_limits, "write_all", full)
         with pytest.raises(OSError, match=f"No space.* needs 1 MiB .* because .*{obstacle}"):
-            log.maintenance.retain(0, 100)
+            log.retention.retain(0, 100)
     assert (kept(log), list(tmp_path.glob("*.cleaned"))) == (100, [])
-    log.maintenance.retain(0, 100)
+    log.retention.retain(0, 100)
     assert (kept(log), len(segments(tmp_path))) == (30, 2)
     log.close()
 
@@ -250,8 +250,8 @@ def test_encrypted_segment_with_epochs_and_gaps_is_shortened(tmp_path, monkeypat
             log.writer.begin_epoch(first + 1)
         log.writer.append(numbered(first, 2, MESSAGE), log.last_epoch)
     if erased:
-        log.maintenance.erase([90, 91], DiskBandwidthThrottle(0))
-    log.maintenance.retain(0, 100)
+        log.erasure.erase([90, 91], DiskBandwidthThrottle(0))
+    log.retention.retain(0, 100)
     log.writer.append(numbered(100, 2), log.last_epoch)
     log.close()
     assert not [each for each in LogInspector(tmp_path).items() if isinstance(each, InspectionFinding)]

@@ -161,7 +161,7 @@ def test_summaries_that_a_released_version_leaves_behind_do_not_count(tmp_path, 
     log = fill(opened(tmp_path), rare=())
     assert search(log)[0] == ()
     stale = {path: path.read_bytes() for path in files(tmp_path)}
-    log.maintenance.truncate(cut)
+    log.truncation.truncate(cut)
     assert all(int(path.stem) < cut for path in files(tmp_path))
     fill(log).close()
     for path, content in stale.items():
@@ -190,11 +190,11 @@ def test_summaries_of_messages_that_a_power_failure_has_taken_do_not_count(tmp_p
 def test_summaries_go_with_their_segments(tmp_path):
     log = fill(opened(tmp_path, compact=True, compact_min_dirty_ratio=0))
     search(log)
-    log.maintenance.compact(10**18, log.next_offset, UNTHROTTLED)
+    log.compaction.compact(10**18, log.next_offset, UNTHROTTLED)
     assert [int(path.stem) for path in files(tmp_path)] in ([], [log.segments.active.base_offset])
     assert search(log)[0] == RARE
     assert files(tmp_path)[0].with_suffix(".log") == log.segments.sealed[0].path
-    log.maintenance.drop_before(log.next_offset)
+    log.retention.drop_before(log.next_offset)
     assert files(tmp_path) == []
     log.close()
 
@@ -203,7 +203,7 @@ def test_a_segment_that_is_removed_during_a_search_leaves_no_summary(tmp_path, m
     log, summarise = fill(opened(tmp_path)), summaries.summarise
 
     def slowly(*arguments):
-        log.maintenance.drop_before(log.segments.active.base_offset)
+        log.retention.drop_before(log.segments.active.base_offset)
         return summarise(*arguments)
 
     monkeypatch.setattr(summaries, "summarise", slowly)

@@ -49,7 +49,7 @@ def test_active_segment_is_restored(log, caplog, removal, at_close):
     assert not log.writer.release_descriptor()
     log.writer.append(numbered(3, 1))
     if not at_close:
-        assert log.maintenance.restore_unlinked() == []
+        assert log.repair.restore_unlinked() == []
         assert b"3:xxx" in log.segments.active.path.read_bytes()
     log.writer.append(numbered(4, 1))
     assert_survives(log, 5)
@@ -64,7 +64,7 @@ def test_encrypted_segment_is_restored_with_its_key(tmp_path, removal):
     log = open_log(tmp_path / "data/streams/id/3", **options)
     log.writer.append(numbered(0, 3))
     REMOVALS[removal](log.segments.active.path)
-    assert log.maintenance.restore_unlinked() == []
+    assert log.repair.restore_unlinked() == []
     log.writer.append(numbered(3, 1))
     assert b":xxx" not in log.segments.active.path.read_bytes()
     assert_survives(log, 4, **options)
@@ -86,29 +86,29 @@ def test_sealed_segments_are_restored_if_open_and_reported_otherwise(log):
     log.writer.sync()
     SHARED.open_segments.forget(log.segments.sealed[1])
     shutil.rmtree(log.directory)
-    assert log.maintenance.restore_unlinked() == [3]
+    assert log.repair.restore_unlinked() == [3]
     assert [int(each.stem) for each in segments(log.directory)] == [0, 4]
 
 
 def test_what_the_log_has_removed_stays_removed(log):
     log.segments.active.path.unlink()
-    log.maintenance.drop_before(3)
+    log.retention.drop_before(3)
     log.close()
     assert [int(each.stem) for each in segments(log.directory)] == [3]
     shutil.rmtree(log.directory)
-    log.maintenance.restore_unlinked()
+    log.repair.restore_unlinked()
     assert not log.directory.exists()
 
 
 def test_appends_are_refused_until_the_file_can_be_restored(log, tmp_path, caplog):
     shutil.rmtree(tmp_path / "data")
     for _ in range(2):
-        log.maintenance.restore_unlinked()
+        log.repair.restore_unlinked()
         with pytest.raises(OSError, match="cannot be restored"):
             log.writer.append(numbered(3, 1))
     assert (len(read_all(log)), caplog.text.count("cannot be restored")) == (3, 1)
     (tmp_path / "data").mkdir()
-    log.maintenance.restore_unlinked()
+    log.repair.restore_unlinked()
     log.writer.append(numbered(3, 1))
     assert_survives(log, 4)
 
@@ -117,7 +117,7 @@ def test_appends_continue_during_the_copy(log):
     with ThreadPoolExecutor(1) as pool:
         for _ in range(10):
             log.segments.active.path.unlink()
-            restored = pool.submit(log.maintenance.restore_unlinked)
+            restored = pool.submit(log.repair.restore_unlinked)
             for _ in range(300):
                 log.writer.append(numbered(log.next_offset, 1))
             assert restored.result() == []

@@ -174,13 +174,13 @@ def test_erasure_clears_the_file_although_no_segment_has_the_message(server, mon
     path, log, replay = server.root / "write-ahead", server.logs[0], write_ahead.replay
     log.writer.append(batch([Record(b"1 Old Street", 1)]))
     write_frame(server)
-    log.maintenance.drop_before(log.next_offset)
+    log.retention.drop_before(log.next_offset)
     assert log.start_offset == 2 and b"Old Street" in path.read_bytes()
     with monkeypatch.context() as patch:
         if other_log == "failing":
             patch.setattr(server.logs[1].writer._state, "failed", OSError(errno.EIO, "bad sector"))
             patch.setattr(write_ahead, "replay", replay_unless_failing)
-        log.maintenance.erase([0], DiskBandwidthThrottle(0))
+        log.erasure.erase([0], DiskBandwidthThrottle(0))
     assert path.exists() == (other_log == "failing")
     assert not any(b"Old Street" in each.read_bytes() for each in server.root.rglob("*") if each.is_file())
     if other_log == "failing":
@@ -207,7 +207,7 @@ def test_erasure_succeeds_only_once_a_torn_frame_is_gone(server, tmp_path_factor
             patch.setattr(write_ahead, "replace_log_file", fail)
             log = restarted.open(0)
             with pytest.raises(OSError, match="bad sector"):
-                log.maintenance.erase([0], DiskBandwidthThrottle(0))
-        log.maintenance.erase([0], DiskBandwidthThrottle(0))
+                log.erasure.erase([0], DiskBandwidthThrottle(0))
+        log.erasure.erase([0], DiskBandwidthThrottle(0))
         assert not any(b"Old Street" in each.read_bytes() for each in copy.rglob("*") if each.is_file())
         assert list(parse(server, (copy / "write-ahead").read_bytes())[1]) == [identity_of((STREAM, 1))]

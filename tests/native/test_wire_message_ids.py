@@ -185,7 +185,7 @@ def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, see
         else:
             assert (ack.offset, ack.duplicate) == (before, True)
         if draw.random() < 0.005:
-            end = log.maintenance.truncate(max(0, log.next_offset - draw.randrange(100)))
+            end = log.truncation.truncate(max(0, log.next_offset - draw.randrange(100)))
             model.messages = [each for each in model.messages if each[1] < end]
             receiver.sink.records.skip_to(end)
     assert len(log.deduplication) > 500

@@ -247,7 +247,7 @@ def test_numbers_with_gaps_keep_their_offsets_through_truncations(tmp_path, seed
         stored[producer].update(zip(numbers, itertools.count(log.next_offset)))
         upload(receiver, producer, numbers, unacked=(1 << 24) - 1)
         if draw.random() < 0.03:
-            end = log.maintenance.truncate(max(0, log.next_offset - draw.randrange(1000)))
+            end = log.truncation.truncate(max(0, log.next_offset - draw.randrange(1000)))
             receiver.sink.records.skip_to(end)
             stored = {each: {n: at for n, at in known.items() if at < end} for each, known in stored.items()}
     for producer, offsets in stored.items():
@@ -331,7 +331,7 @@ def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, see
         else:
             assert result == MISSING
         if draw.random() < 0.004:
-            end = log.maintenance.truncate(max(0, log.next_offset - draw.randrange(30)))
+            end = log.truncation.truncate(max(0, log.next_offset - draw.randrange(30)))
             stored = {each: [at for at in offsets if at < end] for each, offsets in stored.items()}
             receiver.sink.records.skip_to(end)
         if draw.random() < 0.005:
@@ -362,14 +362,14 @@ def test_retry_of_a_removed_message_is_not_stored_again(tmp_path, removal, repli
     for producer, number in [(1, 0), (1, 1), (2, 0)]:
         publish(receiver, producer, number, now=time.time_ns())
     if removal == "erasure":
-        log.maintenance.erase([1, 2], DiskBandwidthThrottle(0))
+        log.erasure.erase([1, 2], DiskBandwidthThrottle(0))
     else:
-        log.maintenance.drop_before(3)
+        log.retention.drop_before(3)
     (log.directory / "producers").unlink()
     assert publish(receiver, 3, 0, now=time.time_ns()) == 3
     if "caught up" in replica:
         source, log = log, Log.open(tmp_path / "second", **of_log)
-        log.maintenance.begin_at(source.start_offset)
+        log.truncation.begin_at(source.start_offset)
         while log.next_offset < source.next_offset:
             batches = ReceivedBatches(
                 source.reader.read_batches(log.next_offset, 0, 1 << 20)[0], log.next_offset

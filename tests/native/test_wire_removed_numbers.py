@@ -54,16 +54,16 @@ class Replica:
         )
 
     def compact(self):
-        self.log.maintenance.compact(time.time_ns(), self.log.next_offset, UNLIMITED)
+        self.log.compaction.compact(time.time_ns(), self.log.next_offset, UNLIMITED)
 
     def copy(self, leader, batches=1 << 30):
         """Do what a fetcher does."""
         log, source = self.log, leader.log
         if log.next_offset < source.start_offset:
-            log.maintenance.begin_at(source.start_offset)
+            log.truncation.begin_at(source.start_offset)
         for _ in range(batches):
             if removed_end := log.deduplication.unsaved_removals_end:
-                table = log.maintenance.import_producers(source.maintenance.export_producers(), removed_end)
+                table = log.import_producers(source.export_producers(), removed_end)
                 log.deduplication.take_producers(table)
             if log.next_offset == source.next_offset:
                 return
@@ -101,9 +101,9 @@ def test_every_retry_gets_its_first_offset_and_every_new_message_is_stored(repli
             case 0 | 1 | 2 | 3:
                 replica.compact()
             case 4 if held:
-                leader.log.maintenance.drop_before(draw.choice(held) + 1)
+                leader.log.retention.drop_before(draw.choice(held) + 1)
             case 5 | 6 if held:
-                replica.log.maintenance.erase([draw.choice(held)], UNLIMITED)
+                replica.log.erasure.erase([draw.choice(held)], UNLIMITED)
             case 7 | 8 | 9:
                 replica.restart()
             case 10 | 11 | 12:
@@ -116,13 +116,13 @@ def test_every_retry_gets_its_first_offset_and_every_new_message_is_stored(repli
 
 def remove_two(replica):
     assert [replica.publish(1, 0), replica.publish(2, 0)] == [0, 1]
-    replica.log.maintenance.erase([0, 1], UNLIMITED)
+    replica.log.erasure.erase([0, 1], UNLIMITED)
 
 
 def test_table_of_a_truncated_history_is_not_used(replicas):
     replica, _ = replicas
     remove_two(replica)
-    replica.log.maintenance.truncate(0)
+    replica.log.truncation.truncate(0)
     replica.log.writer.begin_epoch(5)
     replica.log.writer.append_gap(2)
     replica.restart()
@@ -132,8 +132,8 @@ def test_table_of_a_truncated_history_is_not_used(replicas):
 def test_table_of_a_truncated_history_is_not_used_when_the_log_begins_after_it(replicas):
     for replica, start in zip(replicas, (2, 10), strict=True):
         remove_two(replica)
-        replica.log.maintenance.truncate(0)
-        replica.log.maintenance.begin_at(start)
+        replica.log.truncation.truncate(0)
+        replica.log.truncation.begin_at(start)
         replica.restart()
         assert replica.publish(1, 0, age=RESENT) == IN_DOUBT
 
@@ -141,7 +141,7 @@ def test_table_of_a_truncated_history_is_not_used_when_the_log_begins_after_it(r
 def test_follower_that_leads_before_it_has_caught_up_stores_what_it_lacks(replicas):
     leader, follower = replicas
     assert [leader.publish(producer, 0, b"%d" % producer) for producer in range(1, 13)] == list(range(12))
-    leader.log.maintenance.erase([0, 11], UNLIMITED)
+    leader.log.erasure.erase([0, 11], UNLIMITED)
     follower.copy(leader, 2)
     end = follower.log.next_offset
     assert end < 11
@@ -164,7 +164,7 @@ def test_damaged_table_is_not_used(tmp_path, replicas, damage):
     else:
         content[-20] ^= 1
     replica.file.write_bytes(content)
-    assert replica.log.maintenance.export_producers() == b""
+    assert replica.log.export_producers() == b""
     replica.restart()
     assert replica.publish(1, 0, age=RESENT) == IN_DOUBT
 
@@ -174,7 +174,7 @@ def test_later_table_does_not_hide_what_a_lost_one_knew(replicas):
     remove_two(replica)
     replica.file.unlink()
     assert replica.publish(3, 0) == 2
-    replica.log.maintenance.erase([2], UNLIMITED)
+    replica.log.erasure.erase([2], UNLIMITED)
     replica.restart()
     assert [replica.publish(producer, 0, age=RESENT) for producer in (1, 3)] == [IN_DOUBT, 2]
 
@@ -186,7 +186,7 @@ def test_retention_frees_a_disk_that_has_no_room_for_the_table(replicas, monkeyp
     replica, _ = replicas
     replica.publish(1, 0)
     monkeypatch.setattr(saved_producers, "replace_log_file", fail)
-    assert replica.log.maintenance.drop_before(1) == 1
+    assert replica.log.retention.drop_before(1) == 1
 
 
 @given(st.lists(st.binary(min_size=56, max_size=56), max_size=4), st.binary(min_size=64, max_size=64))

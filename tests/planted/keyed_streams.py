@@ -13,7 +13,7 @@ KEYED_STREAMS = (
             )
         ],
     ),
-    Bug("index-kept-at-a-truncation", [Edit("log/maintenance.py", "keys.undo(offset)", "pass")]),
+    Bug("index-kept-at-a-truncation", [Edit("log/truncation.py", "keys.undo(offset)", "pass")]),
     Bug(
         "first-change-missing-after-the-current-values",
         [

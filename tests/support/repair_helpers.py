@@ -74,7 +74,7 @@ def repair(log: Log, *sources: Log) -> None:
                     for hole in damage
                     for each in copied_from(source, hole.first_offset, hole.next_offset)
                 ]
-                damage = log.maintenance.fill(offset, copied)
+                damage = log.repair.fill(offset, copied)
         if [each for _, damage in damage_of(log) for each in damage] == before:
             return
     raise AssertionError("it never ends")

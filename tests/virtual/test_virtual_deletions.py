@@ -172,7 +172,7 @@ async def test_scrub_reports_a_value_that_only_one_replica_has(cluster, remedy):
         for name in "s1", "s2":  # as earlier releases did
             with cluster.inside(name) as services:
                 log = services[PartitionService].replicas.partition(STREAM, 0).log
-                log.maintenance.compact(1, 4, DiskBandwidthThrottle(), removal=DeletionRemoval(2))
+                log.compaction.compact(1, 4, DiskBandwidthThrottle(), removal=DeletionRemoval(2))
         await start(cluster, "s3")
         await poll(lambda: status_text(client), lambda text: "offset 0 is current only on s3" in text)
         await (put(client, b"") if remedy == "tombstone" else client.cluster.erase_key(STREAM, KEY))

@@ -13,7 +13,7 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import files_with, form_quiet, leader, log_of, restart, start, stop
 from virtual_cluster.steps import STREAM, wait_healthy
 
-from liftbridge.log import Log, maintenance, segment_shift, size_limits
+from liftbridge.log import Log, segment_shift, shortening, size_limits
 
 SECOND = timedelta(seconds=1)
 OLD = [(b"old message %d" % number).ljust(10_000) for number in range(20)]
@@ -156,7 +156,7 @@ async def test_edit_warns_if_a_lower_limit_cannot_free_a_full_disk(cluster, size
         settings = {"retention_max_bytes": 50_000}
         return (await rpc("s1", "EditStream", stream=STREAM, settings=settings)).warnings
 
-    with patch.object(maintenance, "copy_end", copy_end), patch.object(segment_shift, "write_all", overwrite):
+    with patch.object(shortening, "copy_end", copy_end), patch.object(segment_shift, "write_all", overwrite):
         warnings = await edit()
         if obstacle == "none":
             assert not warnings

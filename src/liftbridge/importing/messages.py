@@ -80,7 +80,7 @@ class PartitionImporter:
         if not self._segments:
             return
         if log.next_offset == 0 and self._segments[0].base_offset:
-            log.maintenance.begin_at(self._segments[0].base_offset)
+            log.truncation.begin_at(self._segments[0].base_offset)
         messages.count = count
         messages.last_offset = self._segments[first].base_offset - 1
         unsynced_bytes = 0

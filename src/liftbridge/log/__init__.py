@@ -1,7 +1,7 @@
 """The commit log of a partition. docs/internals/storage.md describes its files.
 
-A `Log` (`log.py`) consists of `writer.py`, `reader.py` and `maintenance.py`, which covers retention,
-truncation, compaction, erasure and repair. `recovery.py` opens it and compares it with `manifest.py`.
+A `Log` (`log.py`) consists of `writer.py`, `reader.py` and the jobs that `maintenance.py` lists, such as
+retention, compaction and repair. `recovery.py` opens it and compares it with `manifest.py`.
 `flusher.py` syncs all logs of a process, many of them at once through `write_ahead.py`. `inspect.py` reads
 the files independently, for `liftbridge log`.
 """

@@ -51,13 +51,16 @@ from liftbridge._log import (
 )
 from liftbridge.log.compaction_state import CompactedSegment, CompactionState, read_state, write_state
 from liftbridge.log.deduplication import save_producers
-from liftbridge.log.errors import LogClosedError
+from liftbridge.log.errors import CleaningStoppedError, LogClosedError
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
+from liftbridge.log.maintenance import MaintenanceLock, install_segments
 from liftbridge.log.options import LogOptions
+from liftbridge.log.reader import LogReader
 from liftbridge.log.segment_swap import cleaned_path
 from liftbridge.log.segments import PreviousBatchInfo, SealedSegment
 from liftbridge.log.state import LogState
 from liftbridge.log.throttle import DiskBandwidthThrottle
+from liftbridge.log.writer import LogWriter
 from liftbridge.util.durable_files import write_all
 from liftbridge.util.quantities import INT64_MAX
 
@@ -140,7 +143,7 @@ class CompactionRun:
     def run(
         self, now_ns: int, limit_offset: int, removal: DeletionRemoval, required: int
     ) -> CompactionResult:
-        """Compact the offsets below `limit_offset` if that is due, as in `LogMaintenance.compact`. Blocks."""
+        """Compact the offsets below `limit_offset` if that is due, as in `LogCompactor.compact`. Blocks."""
         state = read_state(self.log.directory)
         clean = self._clean_offset(state)
         limit = self._limit(now_ns, limit_offset)
@@ -434,3 +437,76 @@ class CompactionRun:
             raise OSError(errno.EIO, problem, str(cleaned))
         sync_data(fd)
         return segment
+
+
+class LogCompactor:
+    """Compacts a log, and rewrites its segments for erasures."""
+
+    __slots__ = ("_lock", "_reader", "_state", "_writer")
+
+    def __init__(self, state: LogState, writer: LogWriter, reader: LogReader, lock: MaintenanceLock) -> None:
+        self._state = state
+        self._writer = writer
+        self._reader = reader
+        self._lock = lock
+
+    def compact(
+        self,
+        now_ns: int,
+        limit_offset: int,
+        throttle: DiskBandwidthThrottle,
+        *,
+        removal: DeletionRemoval = NO_REMOVAL,
+        required: int = 0,
+    ) -> CompactionResult:
+        """Compact the sealed segments by key if they are dirty enough, and return the result.
+
+        `limit_offset` is the high watermark plus one; nothing at or above it is removed. The offsets below
+        `required` are compacted however few of them are dirty, even if they are in the active segment.
+
+        Raises CleaningStoppedError if `throttle` is stopped, LogFailedError, LogClosedError, or OSError if
+        the disk is full or fails. After an OSError the log is still usable, and may be partly compacted.
+        """
+        with self._lock:
+            if self._state.segments.active.base_offset < required <= limit_offset:
+                self._writer.seal(required - 1)
+            return self._new_run(throttle, self._check_compactable).run(
+                now_ns, limit_offset, removal, required
+            )
+
+    def clean_offset(self) -> int:
+        """Return the offset below which no key has two intact records. Blocks. Raises OSError."""
+        return max(read_state(self._state.directory).offset, self._state.segments.start)
+
+    def rewriting(self, throttle: DiskBandwidthThrottle, offset: int) -> CompactionRun:
+        """Return a run with which the segments up to that of `offset` can be rewritten. Needs the lock."""
+        self._writer.seal(offset)
+        return self._new_run(throttle, self._state.check_usable)
+
+    def _new_run(self, throttle: DiskBandwidthThrottle, check_usable: Callable[[], None]) -> CompactionRun:
+        """Sync the sealed segments, and return a compaction run over them."""
+        state = self._state
+        writer = self._writer
+        writer.sync_sealed()
+        with writer.sync_lock, state.lock:  # wait for any index write of these segments
+            state.check_usable()
+            durable = len(state.segments.sealed) - len(writer.unsynced)
+            sealed = state.segments.sealed[:durable]
+        return CompactionRun(
+            log=state,
+            options=state.options,
+            sealed=sealed,
+            throttle=throttle,
+            check_usable=check_usable,
+            offset_at_or_after=self._reader.offset_at_or_after,
+            replace=lambda old, new, opened: install_segments(state, self._reader, old, [(new, opened)]),
+        )
+
+    def _check_compactable(self) -> None:
+        """Interrupt the compaction if a repair or an erasure is waiting, since those are more urgent."""
+        self._state.check_usable()
+        if self._lock.has_urgent_work:
+            raise CleaningStoppedError(
+                f"{self._state.directory}: compaction was interrupted by a repair or an erasure, and will "
+                "resume"
+            )

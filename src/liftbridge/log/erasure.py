@@ -22,14 +22,20 @@ import time
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import groupby, takewhile
 from pathlib import Path
 
 from liftbridge._log import CorruptBatchError, ErasedKeys, offsets_of_erased, xxh64
-from liftbridge.log.compaction import CompactionRun
+from liftbridge.log.compaction import CompactionRun, LogCompactor
+from liftbridge.log.keys import LogKeyIndex
+from liftbridge.log.maintenance import MaintenanceLock, RemovedSegments
 from liftbridge.log.notes import read_number, write_number
 from liftbridge.log.reader import LogReader
+from liftbridge.log.set_aside import SetAsideCopies, damaged_files
 from liftbridge.log.state import LogState, SegmentSnapshot
+from liftbridge.log.throttle import DiskBandwidthThrottle
+from liftbridge.log.writer import LogWriter
 from liftbridge.util.durable_files import sync_directory
 
 _NOTE_NAME = "erased"
@@ -171,3 +177,94 @@ def read_completed(directory: Path) -> int:
 def write_completed(directory: Path, count: int) -> None:
     """Durably store the number of completed erasures. Raises OSError."""
     write_number(directory / _NOTE_NAME, _MAGIC, count)
+
+
+class LogEraser:
+    """Removes erased records, and those that the cluster has given up, from the files of a log."""
+
+    __slots__ = ("_compactor", "_copies", "_key_index", "_lock", "_reader", "_removed", "_state", "_writer")
+
+    def __init__(
+        self,
+        state: LogState,
+        writer: LogWriter,
+        reader: LogReader,
+        lock: MaintenanceLock,
+        removed: RemovedSegments,
+        key_index: LogKeyIndex,
+        copies: SetAsideCopies,
+        compactor: LogCompactor,
+    ) -> None:
+        self._state = state
+        self._writer = writer
+        self._reader = reader
+        self._lock = lock
+        self._removed = removed
+        self._key_index = key_index
+        self._copies = copies
+        self._compactor = compactor
+
+    def erase(self, offsets: Sequence[int], throttle: DiskBandwidthThrottle) -> ErasureResult:
+        """Remove the records at these offsets from the files, durably. The offsets stay empty.
+
+        The keys that the log hides are removed too. Offsets without a record cost a short read. Raises the
+        errors of `LogCompactor.compact`. After an error, some of the records may already be erased.
+        """
+        state = self._state
+        with self._lock.preempting_compaction():
+            state.check_usable()
+            self._removed.delete()
+            end = state.segments.active.next_offset
+            keys = unerased_keys(state, end)
+            last = last_doubtful(offsets, keys, end)
+            for path, first in damaged_files(state.directory).items():
+                if first <= last:
+                    path.unlink()
+            # This also makes those deletions durable, and the ones of an interrupted retention.
+            self._copies.drop_due(time.time_ns(), last + 1)
+            of_keys = ErasureResult()
+            if keys is not None:
+                of_keys = erase_keys(state, keys, partial(self._compactor.rewriting, throttle))
+            done = self._erase([offset for offset in offsets if offset < end], throttle)
+            if state.shared.write_ahead is not None:  # it keeps records that retention or compaction removed
+                state.shared.write_ahead.erase((state.stream_id, state.partition))
+            if of_keys.damaged:
+                done.gone = [offset for offset in done.gone if offset < of_keys.damaged[0]]
+            return ErasureResult(
+                done.gone,
+                of_keys.removed + done.removed,
+                of_keys.damaged + done.damaged,
+                bool(of_keys.damaged),
+            )
+
+    def give_up(self, first: int, next_offset: int, throttle: DiskBandwidthThrottle) -> list[Path]:
+        """Remove the records of a range that the cluster has given up, and return where they are set aside.
+
+        Raises CorruptBatchError while one of their segments is damaged, and the errors of `erase`.
+        """
+        state = self._state
+        kept = list[Path]()
+        with self._lock.preempting_compaction():
+            while first < min(next_offset, state.segments.active.next_offset):
+                offsets, first = self._reader.offsets_in(first, next_offset)
+                if not offsets:
+                    continue
+                self._writer.seal(offsets[0])
+                sealed = state.segments.holder(offsets[0])
+                assert sealed is not None, "it was just sealed"
+                for damaged in self._reader.damage_at(offsets[0]):
+                    raise CorruptBatchError(
+                        damaged.path,
+                        damaged.position,
+                        damaged.reason,
+                        damaged.first_offset,
+                        damaged.next_offset,
+                    )
+                kept.append(self._copies.keep(sealed.base_offset, [sealed.path]))
+                self._erase(offsets, throttle)
+        return kept
+
+    def _erase(self, offsets: Sequence[int], throttle: DiskBandwidthThrottle) -> ErasureResult:
+        done = erase_records(self._state, self._reader, offsets, partial(self._compactor.rewriting, throttle))
+        self._key_index.update(everything=bool(done.removed))
+        return done

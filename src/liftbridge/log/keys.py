@@ -28,6 +28,7 @@ from contextlib import suppress
 from liftbridge._log import ATTRIBUTE_EXPIRY, CorruptBatchError, KeyTable, LogSegment
 from liftbridge.log.derived_blocks import DerivedBlock
 from liftbridge.log.files import keys_path, replace_log_file
+from liftbridge.log.maintenance import MaintenanceLock
 from liftbridge.log.segments import SealedSegment
 from liftbridge.log.state import LogState
 from liftbridge.log.writer import LogWriter
@@ -42,7 +43,7 @@ _BLOCK_BYTES = 16 << 20
 class KeyIndexer:
     """Keeps the key table of a log (`LogState.keys`) in step with changes other than appends.
 
-    Unless they say otherwise, the methods block, and need the lock of `LogMaintenance`.
+    Unless they say otherwise, the methods block, and need the `MaintenanceLock`.
     """
 
     __slots__ = ("_losses", "_merged", "_start", "_state", "_writer", "table")
@@ -174,3 +175,38 @@ class KeyIndexer:
         place |= {"base_timestamp": segment.created, "epoch": segment.end, "last_delta": 1}
         magic = _EXPIRING_MAGIC if segment.attributes & ATTRIBUTE_EXPIRY else _MAGIC
         return DerivedBlock(magic, segment, _IDENTITY.pack(*log, *extent, segment.last_crc, number), place)
+
+
+class LogKeyIndex:
+    """The index of a log's keys. `indexer` is None while the log is not keyed."""
+
+    __slots__ = ("_lock", "_state", "_writer", "indexer")
+
+    def __init__(self, state: LogState, writer: LogWriter, lock: MaintenanceLock) -> None:
+        self._state = state
+        self._writer = writer
+        self._lock = lock
+        self.indexer: KeyIndexer | None = None
+        self.configure()
+
+    def configure(self) -> None:
+        """Create an empty key table if the log has become keyed, or drop it if not. Does not block."""
+        if not self._state.options.keyed:
+            self.indexer = self._state.keys = None
+        else:
+            self.indexer = self.indexer or KeyIndexer(self._state, self._writer)
+            self.indexer.configure()
+
+    def is_outdated(self) -> bool:
+        """Return whether `refresh` has work to do. Does not block."""
+        return self.indexer is not None and self.indexer.is_outdated()
+
+    def refresh(self) -> list[int]:
+        """Bring the index of a keyed log up to date. See `KeyIndexer.refresh`. Raises OSError, LogError."""
+        with self._lock:
+            return self.update()
+
+    def update(self, *, everything: bool = False) -> list[int]:
+        """Do the work of `refresh` for a job that holds the lock."""
+        indexer = self.indexer
+        return [] if indexer is None else indexer.refresh(everything=everything)

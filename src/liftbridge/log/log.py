@@ -1,10 +1,11 @@
 """The commit log of one partition.
 
-A log is a directory of segments. `Log` holds three components that work on them:
+A log is a directory of segments. `Log` holds the components that work on them:
 
 - `writer` appends messages and syncs them (`writer.py`).
 - `reader` reads messages and batches (`reader.py`).
-- `maintenance` runs retention, truncation, compaction, erasure and repair (`maintenance.py`).
+- `retention`, `truncation`, `compaction`, `erasure`, `repair`, `key_index` and `copies` change what it
+  already contains, one at a time (`maintenance.py`).
 
 The manifest says what the log must contain (`promise.py`), and what its files lack are holes (`holes.py`).
 
@@ -29,11 +30,14 @@ from liftbridge._log import (
 )
 from liftbridge.core.epochs import Epochs
 from liftbridge.core.offset_ranges import OffsetRanges
+from liftbridge.log.compaction import LogCompactor
 from liftbridge.log.compaction_state import STATE_NAME, read_state
-from liftbridge.log.deduplication import ids_of, load_deduplication
+from liftbridge.log.deduplication import ids_of, load_deduplication, load_with_producers
 from liftbridge.log.encryption_keys import MasterKeyring
+from liftbridge.log.erasure import LogEraser
 from liftbridge.log.holes import LogHoles
-from liftbridge.log.maintenance import LogMaintenance
+from liftbridge.log.keys import LogKeyIndex
+from liftbridge.log.maintenance import MaintenanceLock, RemovedSegments
 from liftbridge.log.manifest import ManifestEntry
 from liftbridge.log.migration import OLD_NOTES
 from liftbridge.log.old_segments import reject_old_segments, reject_truncated_records
@@ -42,10 +46,14 @@ from liftbridge.log.promise import LogPromise
 from liftbridge.log.range_repair import ReplicaBatchRange
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange, RecoveredLog, begin_encryption, recover
+from liftbridge.log.repair import LogRepairer
 from liftbridge.log.resources import SharedLogResources
+from liftbridge.log.retention import LogRetention
+from liftbridge.log.saved_producers import decode_producers, encode_producers, read_producers
 from liftbridge.log.segment_codecs import SegmentCodecFactory
-from liftbridge.log.set_aside import is_set_aside
+from liftbridge.log.set_aside import SetAsideCopies, is_set_aside
 from liftbridge.log.state import LogState, SegmentSnapshot
+from liftbridge.log.truncation import LogTruncator
 from liftbridge.log.writer import LogWriter
 
 
@@ -60,10 +68,17 @@ class Log(LogBase):
         "__weakref__",
         "_has_closed",
         "_holes",
-        "maintenance",
+        "_maintenance_lock",
+        "compaction",
+        "copies",
+        "erasure",
+        "key_index",
         "reader",
+        "repair",
+        "retention",
         "scanned_bytes",
         "truncated_bytes",
+        "truncation",
     )
 
     _state: LogState
@@ -74,10 +89,18 @@ class Log(LogBase):
         self.scanned_bytes = recovered.scanned_bytes
         self.truncated_bytes = recovered.truncated_bytes
         self._has_closed = False  # unlike `state.closed`, set after the last write of `close`
-        self._holes = LogHoles(state, recovered)
-        self.reader = LogReader(state, self.writer)
-        kept = tuple(filter(is_set_aside, recovered.names))
-        self.maintenance = LogMaintenance(state, self.writer, self.reader, self._holes, kept)
+        writer = self.writer
+        holes = self._holes = LogHoles(state, recovered)
+        reader = self.reader = LogReader(state, writer)
+        lock = self._maintenance_lock = MaintenanceLock(state)
+        removed = RemovedSegments(state, writer)
+        key_index = self.key_index = LogKeyIndex(state, writer, lock)
+        copies = self.copies = SetAsideCopies(state, lock, tuple(filter(is_set_aside, recovered.names)))
+        self.retention = LogRetention(state, writer, reader, holes, lock, removed)
+        self.truncation = LogTruncator(state, writer, holes, lock, removed, key_index, copies)
+        self.compaction = LogCompactor(state, writer, reader, lock)
+        self.erasure = LogEraser(state, writer, reader, lock, removed, key_index, copies, self.compaction)
+        self.repair = LogRepairer(state, writer, reader, holes, lock, key_index, copies)
 
     @classmethod
     def open(
@@ -143,14 +166,14 @@ class Log(LogBase):
             state.compacted_end = read_state(directory).compacted_end
         log = cls(state, recovered)
         log.record_commit(recovered.promised.committed, trusted=recovered.promised.trusted)
-        log.maintenance.index_keys()
+        log.key_index.refresh()
         return log
 
     def close(self) -> None:
         """Sync everything and close the log. Blocks. Raises LogFailedError. A second call has no effect."""
         state = self._state
         try:
-            self.maintenance.restore_unlinked()
+            self.repair.restore_unlinked()
             if state.failed is None:
                 with state.lock, suppress(OSError):  # saves recovery from reading preallocated zeros
                     state.segments.active.trim()
@@ -176,7 +199,26 @@ class Log(LogBase):
         state.options = options
         state.codecs.configure(options)
         state.deduplication.configure(options.dedup_window_ns, options.dedup_max_bytes)
-        self.maintenance.configure_keys()
+        self.key_index.configure()
+
+    def export_producers(self) -> bytes:
+        """Return the saved producer table for a follower, or b"" if there is none. Blocks."""
+        saved = read_producers(self._state)
+        is_usable = saved is not None and saved.describes(self._state.segments)
+        return encode_producers(self._state, saved) if saved and is_usable else b""
+
+    def import_producers(self, content: bytes, removed_end: int) -> DeduplicationState | None:
+        """Return the argument for `take_producers`, if the leader's table covers the offsets below
+        `removed_end`. Nothing may be appended meanwhile. Blocks. Raises OSError, LogError."""
+        state = self._state
+        saved = decode_producers(state, content)
+        if saved is None or saved.end < removed_end:
+            return None
+        with self._maintenance_lock.preempting_compaction():
+            with state.lock:
+                state.check_usable()
+                self.writer.open_active()
+            return load_with_producers(state, saved)
 
     def record_commit(self, committed: int, *, trusted: bool) -> bool:
         """Promise in the manifest that the log has all offsets below `committed`. Does not block.

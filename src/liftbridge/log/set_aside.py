@@ -24,7 +24,10 @@ from itertools import count
 from pathlib import Path
 
 from liftbridge.log.files import SEGMENT_SUFFIX, delete_log, replace_log_file, segment_path
+from liftbridge.log.maintenance import MaintenanceLock
+from liftbridge.log.state import LogState
 from liftbridge.util.durable_files import sync_directory
+from liftbridge.util.quantities import INT64_MAX
 
 KEPT_DAYS = 7
 DAMAGED_SUFFIX = ".damaged"
@@ -102,3 +105,47 @@ def delete_due(directory: Path, now_ns: int, removed_below: int) -> tuple[str, .
             names.remove(name)
     sync_directory(directory)
     return tuple(names)
+
+
+class SetAsideCopies:
+    """The directories in which one log keeps removed messages. `names` are those that it has at first."""
+
+    __slots__ = ("_lock", "_names", "_state")
+
+    def __init__(self, state: LogState, lock: MaintenanceLock, names: tuple[str, ...]) -> None:
+        self._state = state
+        self._lock = lock
+        self._names = names
+
+    def existing(self) -> list[Path]:
+        """Return where messages are kept outside of the log. An operator may have deleted some."""
+        directory = self._state.directory
+        kept = [path for name in self._names if (path := directory / name).exists()]
+        return [*kept, *damaged_files(directory)]
+
+    def due_ns(self, purged: int) -> int:
+        """Return when `drop_expired` has something to do. Does not block."""
+        removed_below = max(purged, self._state.segments.start)
+        return min((deletion_time(path, removed_below) for path in self._names), default=INT64_MAX)
+
+    def drop_expired(self, now_ns: int, purged: int) -> None:
+        """Delete the messages that were set aside, if their time is up. Raises OSError."""
+        with self._lock:
+            self.drop_due(now_ns, purged)
+
+    # ---- for the jobs that hold the lock ----
+
+    def drop_due(self, now_ns: int, removed_below: int) -> None:
+        """Delete the copies whose time is up, or that begin below `removed_below`."""
+        state = self._state
+        self._names = delete_due(state.directory, now_ns, max(removed_below, state.segments.start))
+
+    def keep(self, first: int, segments: list[Path]) -> Path:
+        """Set aside whole segment files that begin at the offset `first`, and return their directory."""
+        kept = set_aside(self._state.directory, first, segments)
+        self.add(kept)
+        return kept
+
+    def add(self, kept: Path) -> None:
+        """Take note of a directory that `set_aside` has created."""
+        self._names += (kept.name,)

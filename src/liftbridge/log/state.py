@@ -1,7 +1,7 @@
 """The state that the components of a log share: its segments, its options, and whether it can be used.
 
-`LogWriter` appends to the active segment, `LogReader` reads all segments, and `LogMaintenance` replaces and
-removes sealed ones.
+`LogWriter` appends to the active segment, `LogReader` reads all segments, and the jobs of `maintenance.py`
+replace and remove sealed ones.
 
 Invariants:
 
@@ -140,6 +140,12 @@ class LogState(LogStateBase):
         self.compacted_end = 0
         self.replacements = 0
         self.shifted_start = 0
+
+    def store_start(self, offset: int) -> None:
+        """Record in the manifest that the log begins at `offset`, before the files in front of it change."""
+        with self.lock:
+            self.promise.advance_start(offset)
+        self.promise.store()
 
     def header(self, base_offset: int, created: int, end_offset: int = -1) -> SegmentHeader:
         # If the clock is wrong only between two of its periodic checks, earlier segments would seem old.

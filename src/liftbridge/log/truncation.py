@@ -22,15 +22,20 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path
 
-from liftbridge._log import CorruptBatchError, LogSegment
+from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment, truncation_boundary
 from liftbridge.log.compaction_state import truncate_state
+from liftbridge.log.erasure import forget_erased_keys
 from liftbridge.log.files import index_path, remove_derived, segment_path, sync_data
+from liftbridge.log.holes import LogHoles
+from liftbridge.log.keys import LogKeyIndex
+from liftbridge.log.maintenance import MaintenanceLock, RemovedSegments
 from liftbridge.log.recovery import MISSING
 from liftbridge.log.saved_producers import truncate_producers
 from liftbridge.log.segments import (
@@ -45,8 +50,9 @@ from liftbridge.log.segments import (
     truncation_point,
     write_segment,
 )
-from liftbridge.log.set_aside import set_aside
+from liftbridge.log.set_aside import SetAsideCopies, set_aside
 from liftbridge.log.state import LogState
+from liftbridge.log.writer import LogWriter
 from liftbridge.util.durable_files import sync_directory
 
 # A larger copy would use up the reserve, which deleting a stream needs.
@@ -201,3 +207,137 @@ def begin_anew(log: LogState, offset: int) -> LogSegment:
     path = write_segment(directory, log.header(offset, time.time_ns()), log.codecs)
     fresh, _ = open_segment(path, os.O_RDWR, log.codecs, PreviousBatchInfo())
     return fresh
+
+
+class LogTruncator:
+    """Removes the end of a log, or all of it, and keeps the log's other parts in step."""
+
+    __slots__ = ("_copies", "_holes", "_key_index", "_lock", "_removed", "_state", "_writer")
+
+    def __init__(
+        self,
+        state: LogState,
+        writer: LogWriter,
+        holes: LogHoles,
+        lock: MaintenanceLock,
+        removed: RemovedSegments,
+        key_index: LogKeyIndex,
+        copies: SetAsideCopies,
+    ) -> None:
+        self._state = state
+        self._writer = writer
+        self._holes = holes
+        self._lock = lock
+        self._removed = removed
+        self._key_index = key_index
+        self._copies = copies
+
+    def set_aside(self, offset: int) -> Path | None:
+        """Keep a copy of what `truncate` would remove, and return its directory, or None if that is nothing.
+
+        Raises the errors of `truncate`, but the log stays usable unless its sync has failed.
+        """
+        state = self._state
+        self._writer.sync()  # whole segments are linked, not copied
+        with self._lock, self._writer.sync_lock, state.lock:
+            state.check_usable()
+            if offset >= self._writer.open_active().next_offset:
+                return None
+            kept = LogTruncationOperation(state, ()).set_aside(max(offset, state.segments.start))
+            if kept is not None:
+                self._copies.add(kept)
+            return kept
+
+    def truncate(self, offset: int) -> int:
+        """Remove everything from `offset` on, and return the new next offset.
+
+        The result is lower than `offset` if that falls inside a batch, because batches are replicated as a
+        whole. What remains is on disk, and the log continues in a new segment, so removed records cannot
+        reappear. The caller must not truncate below the high watermark. Raises OSError, CorruptBatchError,
+        LogFailedError, LogClosedError.
+        """
+        with self._lock:
+            try:
+                return self._truncate(offset)
+            finally:
+                if self._state.keys is not None and self._state.keys.complete_from and not self._state.failed:
+                    self._key_index.update(everything=True)
+
+    def _ends_at_or_before(self, offset: int) -> bool:
+        """Return whether a truncation would remove nothing. The caller holds the state's lock."""
+        self._state.check_usable()
+        active = self._writer.open_active()
+        return offset > active.next_offset or (
+            offset == active.next_offset
+            and active.end > SEGMENT_HEADER_BYTES
+            and truncation_boundary(active, offset)[0] == active.end
+            and all(start < offset for _, start in self._state.promise.hidden_epochs)
+        )
+
+    @contextmanager
+    def _replacing_end(self) -> Iterator[None]:
+        """Hold `sync_lock` and the state's lock, while the write-ahead log has no entry of this log."""
+        state = self._state
+        write_ahead = state.shared.write_ahead
+        key = state.stream_id, state.partition
+        while True:
+            if write_ahead is not None:
+                write_ahead.forget(key)
+            with self._writer.sync_lock, state.lock:
+                state.check_usable()
+                if write_ahead is None or not write_ahead.has_entries(key):
+                    yield
+                    return
+
+    def _truncate(self, offset: int) -> int:
+        state = self._state
+        writer = self._writer
+        keys = self._key_index.indexer
+        offset = max(offset, state.segments.start)
+        with state.lock:
+            if self._ends_at_or_before(offset):
+                return state.segments.active.next_offset
+        with self._replacing_end():
+            writer.open_active()
+            if state.erased_keys.last >= offset:
+                forget_erased_keys(state.directory)
+            if keys is not None:
+                keys.undo(offset)
+            try:
+                sealed, fresh = LogTruncationOperation(state, writer.unsynced).run(offset)
+            except CorruptBatchError:
+                if keys is not None:
+                    keys.forget()
+                raise
+            except OSError as error:
+                # Some files may be gone and others not. Only recovery can decide what that means.
+                state.failed = error
+                state.promise.is_frozen = True
+                raise
+            writer.replace_segments(tuple(sealed), fresh)
+            self._holes.truncated(fresh.next_offset)
+            state.compacted_end = min(state.compacted_end, fresh.next_offset)
+            state.replacements += 1
+            return fresh.next_offset
+
+    def begin_at(self, offset: int) -> None:
+        """Remove all records, and make `offset` the offset of the next record.
+
+        After a crash, the log is unchanged, truncated, or empty at its old start or at `offset`. Raises
+        OSError, LogFailedError, LogClosedError.
+        """
+        state = self._state
+        writer = self._writer
+        with self._lock:
+            self._removed.delete()  # what a failed retention has left would become part of the new log
+        self.truncate(state.segments.start)
+        with self._lock, self._replacing_end():
+            try:
+                fresh = begin_anew(state, offset)
+            except OSError as error:
+                state.failed = error
+                state.promise.is_frozen = True
+                raise
+            state.deduplication.record_removed(offset, fresh.created)
+            writer.replace_segments((), fresh)
+            state.replacements += 1

@@ -154,7 +154,7 @@ def test_second_upgrade_accepts_what_the_earlier_release_has_removed(tmp_path, l
     manifest = start(tmp_path)
     log = open_log(directory(tmp_path), manifest=manifest, replicated=True)
     log.record_commit(10, trusted=True)
-    log.maintenance.drop_before(2)
+    log.retention.drop_before(2)
     log.close()
 
     DataDirRevisionStore(tmp_path, "a", Manifest()).rise()

@@ -80,10 +80,10 @@ async def test_report_names_replicas_that_agree(cluster):
 
 
 async def test_removed_messages_are_not_a_difference(cluster):
-    cluster.replicas["s1"].log.maintenance.drop_before(20)
+    cluster.replicas["s1"].log.retention.drop_before(20)
     cluster.replicas["s1"].leader_start = 20
     assert await cluster.compare() == []
-    cluster.replicas["s0"].log.maintenance.drop_before(20)
+    cluster.replicas["s0"].log.retention.drop_before(20)
     assert await cluster.compare() == []
 
 

@@ -57,7 +57,7 @@ async def test_any_replica_with_the_same_messages_supplies_them(cluster, change)
 
 async def test_replica_with_other_messages_at_these_offsets_does_not_supply_them(cluster):
     diverged = cluster.replicas["s2"].log
-    diverged.maintenance.truncate(3)
+    diverged.truncation.truncate(3)
     diverged.writer.append(numbered(100, 6), epoch=2)
     cluster.lose("s0", 3)
     cluster.lose("s1", 3)

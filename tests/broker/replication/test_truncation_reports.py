@@ -11,8 +11,8 @@ from liftbridge.core.replication.verdict import TruncationLoss
 
 
 def replica(kept, cut=lambda offset: offset):
-    maintenance = SimpleNamespace(set_aside=lambda _: kept, truncate=cut, begin_at=cut)
-    log = SimpleNamespace(next_offset=9, last_epoch=3, maintenance=maintenance)
+    truncation = SimpleNamespace(set_aside=lambda _: kept, truncate=cut, begin_at=cut)
+    log = SimpleNamespace(next_offset=9, last_epoch=3, truncation=truncation)
     return SimpleNamespace(log=log, metadata=SimpleNamespace(leader_epoch=5), last_transfer=(0, 0))
 
 

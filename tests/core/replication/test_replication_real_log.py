@@ -50,7 +50,7 @@ def agree(leader: LeaderStateMachine, machine: FollowerStateMachine, log) -> lis
             return cuts
         action = machine.receive(answer)
         assert isinstance(action, TruncateLogAction), action
-        log.maintenance.truncate(action.offset)
+        log.truncation.truncate(action.offset)
         cuts.append(action.offset)
         fetch = machine.begin()
 

@@ -31,7 +31,7 @@ from disk import write_ahead
 from disk.workload import EVERYTHING, OPTIONS, Workload, note_nothing
 from disk.writer import write
 from liftbridge.log import LogDamagedError
-from liftbridge.log.maintenance import LogMaintenance
+from liftbridge.log.maintenance import RemovedSegments
 from liftbridge.log.promise import LogPromise
 from liftbridge.log.writer import LogWriter
 
@@ -173,7 +173,7 @@ def _failures_forgotten() -> None:
 
 
 def _removed_before_it_is_noted() -> None:
-    store, delete = LogPromise.store, LogMaintenance._delete_removed
+    store, delete = LogPromise.store, RemovedSegments.delete
 
     def deleted_first(self):
         LogPromise.store = lambda self: None
@@ -181,7 +181,7 @@ def _removed_before_it_is_noted() -> None:
         LogPromise.store = store
         self._state.promise.store()
 
-    LogMaintenance._delete_removed = deleted_first
+    RemovedSegments.delete = deleted_first
 
 
 def _truncated_before_it_is_noted() -> None:

@@ -141,7 +141,7 @@ def _sent(base: int, count: int, attempt: int, epoch: int) -> bytes:
     """What a leader would send that has these records."""
     with tempfile.TemporaryDirectory(dir=MEMORY) as directory:
         leader = open_log(Path(directory) / "leader")
-        leader.maintenance.begin_at(base)
+        leader.truncation.begin_at(base)
         leader.writer.append(batch(record(base + n, attempt) for n in range(count)), epoch=epoch)
         payload, _ = leader.reader.read_batches(base, epoch)
         leader.close()
@@ -170,10 +170,10 @@ def retain(work: Workload, _: int) -> None:
         return
     work.note("retain", limit=log.synced_offset)
     with work.may_fail("retain", log):
-        log.maintenance.retain(1000 * log.next_offset, log.synced_offset)
+        log.retention.retain(1000 * log.next_offset, log.synced_offset)
         work.note("retained", start=log.start_offset)
-        if log.maintenance.copies_due_ns(0) == 0:
-            log.maintenance.drop_expired_copies(0, 0)
+        if log.copies.due_ns(0) == 0:
+            log.copies.drop_expired(0, 0)
 
 
 def commit(work: Workload, _: int) -> None:
@@ -209,7 +209,7 @@ def truncate(work: Workload, records: int) -> None:
     offset = max(log.start_offset, log.next_offset - records)
     work.note("truncate", offset=offset)
     with work.may_fail("truncate", log):
-        end = log.maintenance.truncate(offset)
+        end = log.truncation.truncate(offset)
         work.note("truncated", end=end)
         assert end == log.next_offset <= offset
         return
@@ -223,7 +223,7 @@ def set_aside(work: Workload, records: int) -> None:
     if log is None:
         return
     with work.may_fail("set aside", log):
-        if kept := log.maintenance.set_aside(max(log.start_offset, log.next_offset - records)):
+        if kept := log.truncation.set_aside(max(log.start_offset, log.next_offset - records)):
             work.note("kept", name=kept.name, end=log.next_offset)
         truncate(work, records)
 
@@ -237,7 +237,7 @@ def erase(work: Workload, back: int) -> None:
     offsets = [each for each in (last - ERASABLE, last) if each >= log.start_offset]
     work.note("erase", offsets=offsets)
     with work.may_fail("erase", log):
-        done = log.maintenance.erase(offsets, DiskBandwidthThrottle())
+        done = log.erasure.erase(offsets, DiskBandwidthThrottle())
         assert log is work.half_cut or sorted(done.gone) == offsets
         work.note("erased", offsets=done.gone)
 

@@ -34,8 +34,8 @@ from liftbridge.log import (
 )
 from liftbridge.log.files import log_directory
 from liftbridge.log.header import SegmentHeader
-from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.manifest import Manifest
+from liftbridge.log.truncation import LogTruncator
 from liftbridge.log.writer import LogWriter
 
 PARTITIONS = range(3)
@@ -169,25 +169,25 @@ class Workload:
 
     def truncate(self) -> None:
         with self._removing() as log:
-            log.maintenance.truncate(log.next_offset - self.chance.choice((2, 4)))
+            log.truncation.truncate(log.next_offset - self.chance.choice((2, 4)))
 
     def reset(self) -> None:
         with self._removing() as log:
-            log.maintenance.begin_at(log.start_offset)
+            log.truncation.begin_at(log.start_offset)
 
     def compact(self) -> None:
         with self._removing() as log:
-            log.maintenance.compact(
+            log.compaction.compact(
                 1 << 62, log.next_offset, DiskBandwidthThrottle(0), required=log.next_offset
             )
 
     def purge(self) -> None:
         with self._removing() as log:
-            log.maintenance.drop_before(log.next_offset)
+            log.retention.drop_before(log.next_offset)
 
     def erase(self) -> None:
         with self._removing(erases=True) as log:
-            log.maintenance.erase([log.next_offset - 3], DiskBandwidthThrottle(0))
+            log.erasure.erase([log.next_offset - 3], DiskBandwidthThrottle(0))
 
     def delete(self) -> None:
         """Delete a replica, which then returns to this server."""
@@ -259,7 +259,7 @@ def _keep_entries_of_truncations(patch) -> None:
         with self._writer.sync_lock, self._state.lock:
             yield
 
-    patch(LogMaintenance, "_replacing_end", locked)
+    patch(LogTruncator, "_replacing_end", locked)
 
 
 def _replay_into_any_file(patch) -> None:

@@ -90,7 +90,7 @@ class ErasureRequestHandler:
         last = partition.replica_log.high_watermark if partition.leader_role is None else log.next_offset - 1
         try:
             offsets = await trio.to_thread.run_sync(_newest_offsets, log, question.key, last)
-            copies = await trio.to_thread.run_sync(log.maintenance.existing_copies)
+            copies = await trio.to_thread.run_sync(log.copies.existing)
         except (OSError, LogError) as error:
             return internal_pb2.KeyOffsets(hindrance=f"its log cannot be read: {error}")
         with trio.move_on_after(ERASE_TIMEOUT):  # the newest message may have been acked before its commit

@@ -124,10 +124,10 @@ class DepartingCopy:
         erasures = metadata.erasures
         log.hide(tuple(sorted(erasures.offsets)), metadata.purged, erased_keys(erasures))
         start = min(max(metadata.purged, self._leader_start), log.next_offset)
-        if log.maintenance.ends_before(start):
-            log.maintenance.drop_before(start)
+        if log.retention.ends_before(start):
+            log.retention.drop_before(start)
         if not self.has_erased(erasures):
-            if log.maintenance.erase(erasures.offsets, self._throttle).damaged:
+            if log.erasure.erase(erasures.offsets, self._throttle).damaged:
                 return "a damaged segment of the copy may still have erased messages"
             self._erased = erasures
             if self.erasures_before >= erasures.forgotten:

@@ -249,7 +249,7 @@ class ReplicaFetcher(ReplicaFetcherBase):
             table = None
             if content is not None:
                 self._asked_removals_end = removed_end
-                table = await trio.to_thread.run_sync(log.maintenance.import_producers, content, removed_end)
+                table = await trio.to_thread.run_sync(log.import_producers, content, removed_end)
             if table is None:
                 self._producers_due = trio.current_time() + PRODUCERS_RETRY_DELAY
             elif not self._stopped:

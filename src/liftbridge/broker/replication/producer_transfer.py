@@ -54,7 +54,7 @@ async def answer_producers(
     if replica is None:
         return b""
     try:
-        content = await trio.to_thread.run_sync(replica.log.maintenance.export_producers)
+        content = await trio.to_thread.run_sync(replica.log.export_producers)
     except LogClosedError:
         return b""
     return content if len(content) <= MAX_TABLE_BYTES else b""

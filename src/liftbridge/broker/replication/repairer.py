@@ -339,7 +339,7 @@ class DamagedLogRepairer:
         if fetched.copied and log.options.compact and await self._discard_old_files(case, finder):
             return True
         if start := fetched.decided_start(holes):
-            await self._in_thread(partition, partial(log.maintenance.shorten_first_hole, start))
+            await self._in_thread(partition, partial(log.retention.shorten_first_hole, start))
             if log.start_offset > holes[0][0]:  # the rest is in another segment now
                 case.replace(offset, damage, (), {}, lost=False)
                 case.findings.setdefault(log.start_offset, _SegmentDamage(finder))
@@ -364,7 +364,7 @@ class DamagedLogRepairer:
         partition = case.partition
         log = case.partition.log
         await self._controller.wait_current()
-        discard = partial(log.maintenance.discard_uncompacted, partition.metadata.deletions.removed)
+        discard = partial(log.repair.discard_uncompacted, partition.metadata.deletions.removed)
         offsets, kept = await self._in_thread(partition, discard)
         for offset in offsets:
             case.findings.setdefault(offset, _SegmentDamage(finder))
@@ -388,7 +388,7 @@ class DamagedLogRepairer:
         if not copied and not (needs_no_message and case.has_sources):
             return damage
         copied.sort(key=lambda copy: (copy.first, copy.next_offset))
-        left = await self._in_thread(partition, partial(log.maintenance.fill, offset, copied))
+        left = await self._in_thread(partition, partial(log.repair.fill, offset, copied))
         ids = await trio.to_thread.run_sync(log.ids_of, fetched.copied)
         log.deduplication.merge_ids(ids, partition.metadata.purged, log.next_offset)
         self._log_repaired(partition, damage, left, fetched, given_up)

@@ -78,9 +78,9 @@ class TruncationReporter:
     ) -> None:
         """Set aside and remove what `leader` lacks. Shield the call. Raises OSError and LogError."""
         log = partition.log
-        cut = log.maintenance.truncate if isinstance(action, TruncateLogAction) else log.maintenance.begin_at
+        cut = log.truncation.truncate if isinstance(action, TruncateLogAction) else log.truncation.begin_at
         text = f"{partition}: truncating the log at offset {action.offset}; it ended at {log.next_offset}"
-        kept = await trio.to_thread.run_sync(log.maintenance.set_aside, action.offset)
+        kept = await trio.to_thread.run_sync(log.truncation.set_aside, action.offset)
         follows_transfer = partition.last_transfer == (log.last_epoch, partition.metadata.leader_epoch)
         if kept is None or not (action.loss.committed or (action.loss.tail and not follows_transfer)):
             logger.info("%s", text)

@@ -157,7 +157,7 @@ class LogCleaner:
             self.clean_soon(partition)  # the job reports any damage, which is then repaired
 
     def _on_cleanable(self, partition: PartitionReplica) -> None:
-        is_behind_leader = partition.log.maintenance.ends_before(partition.leader_start)
+        is_behind_leader = partition.log.retention.ends_before(partition.leader_start)
         if is_behind_leader or _has_urgent_size_limit(partition) or partition.settings.log.keyed:
             self.clean_soon(partition)
 
@@ -263,7 +263,7 @@ class LogCleaner:
         if (
             entry.retry_delay < delay
             and _has_urgent_size_limit(partition)
-            and partition.log.maintenance.exceeds_limits()
+            and partition.log.retention.exceeds_limits()
         ):
             self._push(entry, trio.current_time() + entry.retry_delay)
             entry.retry_delay *= 2
@@ -361,20 +361,20 @@ class LogCleaner:
         """Return a blocking function that removes old segments and counts them, or None if there are none."""
         if not _is_usable(partition):
             return None
-        log = partition.log.maintenance
+        log = partition.log
         committed = partition.replica_log.high_watermark + 1
         # Purged messages are already unreadable. This removes the segments that contain nothing else.
         start = max(min(partition.metadata.purged, committed), partition.leader_start)
         now = self._clock()
         lead = self._clock_lead()
-        retains = partition.leader_role is not None and log.retention_due_ns(now) <= now
-        if not retains and not log.ends_before(start) and log.copies_due_ns(start) > now:
+        retains = partition.leader_role is not None and log.retention.due_ns(now) <= now
+        if not retains and not log.retention.ends_before(start) and log.copies.due_ns(start) > now:
             return None
 
         def remove() -> int:
-            log.drop_expired_copies(now, start)
-            removed = log.drop_before(start) if log.ends_before(start) else 0
-            return removed + (log.retain(now, committed, lead_ns=lead) if retains else 0)
+            log.copies.drop_expired(now, start)
+            removed = log.retention.drop_before(start) if log.retention.ends_before(start) else 0
+            return removed + (log.retention.retain(now, committed, lead_ns=lead) if retains else 0)
 
         return remove
 
@@ -403,10 +403,10 @@ class LogCleaner:
 
     async def _index_keys(self, entry: _PartitionCleaningState) -> None:
         partition = entry.partition
-        if entry.discarded or not _is_usable(partition) or not partition.log.maintenance.has_outdated_keys():
+        if entry.discarded or not _is_usable(partition) or not partition.log.key_index.is_outdated():
             return
         try:
-            index = partition.log.maintenance.index_keys
+            index = partition.log.key_index.refresh
             damaged = await trio.to_thread.run_sync(index, limiter=self._removers)
         except LogClosedError:
             return
@@ -474,7 +474,7 @@ class LogCleaner:
             return None
         log = partition.log
         compact = partial(
-            log.maintenance.compact,
+            log.compaction.compact,
             self._clock(),
             partition.replica_log.high_watermark + 1,
             self._throttle,

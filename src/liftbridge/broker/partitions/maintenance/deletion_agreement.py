@@ -108,7 +108,7 @@ class DeletionCoordinator:
                 clean = committed  # this server is configured to keep the deletions
             else:
                 with suppress(OSError):  # compaction reports that
-                    clean = await trio.to_thread.run_sync(log.maintenance.clean_offset)
+                    clean = await trio.to_thread.run_sync(log.compaction.clean_offset)
             if clean < question.wanted:
                 self._compact_below(partition, question.wanted)
             clean = min(clean, committed, *(first for first, _ in log.holes))

@@ -258,7 +258,7 @@ class LogEraser:
             left = [each for each in erasures.offsets if each not in progress.gone]
             progress.keys_end = end_of_keys(erasures.whole_keys)
             has_reached_keys = progress.keys_end <= log.next_offset
-            done = await trio.to_thread.run_sync(partial(log.maintenance.erase, left, self._throttle))
+            done = await trio.to_thread.run_sync(partial(log.erasure.erase, left, self._throttle))
             progress.gone.update(done.gone)
             if has_reached_keys and not done.has_damaged_keys:
                 progress.keys_gone = len(erasures.whole_keys)
@@ -279,7 +279,7 @@ class LogEraser:
 
     async def _remove_given_up(self, partition: PartitionReplica, progress: _ErasureProgress) -> None:
         for offsets in _reached_given_up(partition, progress):
-            remove = partial(progress.log.maintenance.give_up, *offsets, self._throttle)
+            remove = partial(progress.log.erasure.give_up, *offsets, self._throttle)
             try:
                 for kept in await trio.to_thread.run_sync(remove):
                     partition.replica_log.on_messages_changed()

@@ -46,11 +46,11 @@ async def _check(replicas: Iterable[PartitionReplica]) -> None:
         return
     for replica in await trio.to_thread.run_sync(_affected, logs):
         with contained("open_files", replica):
-            missing = await trio.to_thread.run_sync(logs[replica].maintenance.restore_unlinked)
+            missing = await trio.to_thread.run_sync(logs[replica].repair.restore_unlinked)
             if replica.replica_log.is_open and not replica.closing:
                 for offset in missing:
                     replica.report_damage(offset, "scrub")
 
 
 def _affected(logs: Mapping[PartitionReplica, Log]) -> list[PartitionReplica]:
-    return [replica for replica, log in logs.items() if log.maintenance.has_unlinked()]
+    return [replica for replica, log in logs.items() if log.repair.has_unlinked()]

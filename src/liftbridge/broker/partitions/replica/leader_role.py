@@ -379,7 +379,7 @@ class LeaderRole(ReplicaRole):
         """Set the start offset of an empty log. Publishes must be rejected meanwhile. Raises
         OSError, LogError."""
         replica = self._replica
-        await trio.to_thread.run_sync(self._log.maintenance.begin_at, offset)
+        await trio.to_thread.run_sync(self._log.truncation.begin_at, offset)
         replica.on_messages_changed()
         if self.ended:
             return  # the new leader determines the start offset

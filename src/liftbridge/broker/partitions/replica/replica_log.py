@@ -418,10 +418,10 @@ class ReplicaLog(ReplicaLogBase):
 
     def release(self) -> None:
         """Release the log of a paused partition. Its offsets stay available."""
-        if self._log is not None and not self._log.maintenance.ends_before(self.metadata.purged):
+        if self._log is not None and not self._log.retention.ends_before(self.metadata.purged):
             self.removal_due_ns = min(
-                self._log.maintenance.retention_due_ns(self.services.clock()),
-                self._log.maintenance.copies_due_ns(self.metadata.purged),
+                self._log.retention.due_ns(self.services.clock()),
+                self._log.copies.due_ns(self.metadata.purged),
             )
         self._remember_contents(self)
         self._log = self.reader = None
