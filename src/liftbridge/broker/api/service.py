@@ -74,6 +74,7 @@ from liftbridge.broker.subscriptions.group_losses import GroupLossCounter
 from liftbridge.broker.subscriptions.handler import SubscriptionHandler
 from liftbridge.broker.subscriptions.registry import SUBSCRIPTIONS, SubscriptionRegistry
 from liftbridge.net.nats.subscriber import NatsPermissionError
+from liftbridge.net.rpc.call import Guard
 from liftbridge.net.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
 from liftbridge.proto import cluster_pb2
 from liftbridge.util.containment import retrying
@@ -174,12 +175,8 @@ class ApiService(BaseServerService):
         broker = controller.broker
         state = controller.state
         replicas = partitions.replicas
-        data = services.data
         requests = self._cluster_service.cluster.requests
-        internal = InternalPartitionAccessor(state, replicas, partitions.pausing.ready)
-        publisher = OwnMessagePublisher(services)
-        cursors = CursorStore(controller, internal, publisher, config.cursors.index_max_bytes, data.path)
-        self.tasks.start_soon(retrying, "cursors", cursors.warm)
+        cursors = self._start_internal_streams()
         listing = ClusterCursorLister(state, cursors, requests)
         offsets = PartitionOffsetLookup(controller, replicas, partitions.pausing, self._describer, requests)
         missing_cursors = CursorInitializer(state, cursors, requests)
@@ -190,43 +187,15 @@ class ApiService(BaseServerService):
             broker, state, listing, offsets, backlogs, self._stuck_groups, all_groups=has_metrics
         )
         self.tasks.start_soon(retrying, "group_lag", self._group_lags.run)
-        if config.activity.stream_enabled:
-            activity = ActivityPublisher(config.activity, data.path, controller, internal, publisher)
-            controller.subscribe(activity.on_operation, activity.on_snapshot)
-            self.tasks.start_soon(retrying, "activity", activity.run)
         authorizer = services[AccessControlService].authorizer
         responses = MetadataResponseBuilder(broker, self._connections.addresses, state, replicas, config)
         forwarder = self._forwarder = RpcForwarder(services, self.tasks, self._callers, responses.servers_at)
         guard = None if authorizer is None else self._callers.guard(authorizer.admit)
-        lookup = PartitionLookup(services)
-        local = LocalHandlers(
-            GroupHeartbeatHandler(controller, self._groups, group_starts, lookup, requests, self.tasks),
-            CursorHandler(cursors, lookup),
-            SubscriptionHandler(
-                services, self.tasks, lookup, self._subscriptions, self._groups.fences, forwarder
-            ),
-            replicas,
-            forwarder,
-        )
-        self._consume = ConsumeHandler(services, self.tasks, self._groups, cursors, local)
         self._queues = QueueManager(services, self.tasks, self._erasing)
         queue_admin = QueueAdmin(self._queues)
         workers = WorkerHandler(self._queues, authorizer, services[QuotaService], forwarder)
         creator = StreamCreator(services, queue_admin)
-        self._publishing = PublishHandlers(self._services, self._publishers)
-        clients = ApiServicer(
-            services,
-            publishing=self._publishing,
-            creator=creator,
-            metadata=MetadataHandler(services, lookup, responses, forwarder),
-            subscriptions=local.subscriptions,
-            keys=KeyFetcher(services, lookup, guard),
-            cursors=local.cursors,
-            groups=self._groups,
-            heartbeats=local.heartbeats,
-            consume=self._consume,
-            forwarder=forwarder,
-        )
+        clients = self._client_servicer(cursors, group_starts, creator, responses, forwarder, guard)
         stores = ClusterStateStores(
             state, cursors, listing, missing_cursors, self._queues.store, self._erasing
         )
@@ -258,6 +227,60 @@ class ApiService(BaseServerService):
         self._connections.rpc.add([ReflectionServicer(), AlphaReflectionServicer()], starting=True)
         servicers = [clients, operators, QueueServicer(workers, queue_admin, forwarder)]
         self._connections.rpc.add(servicers, guard=guard)
+
+    def _start_internal_streams(self) -> CursorStore:
+        """Start the tasks of `__cursors` and `__activity`, and return the store of the cursors."""
+        config = self._services.config
+        directory = self._services.data.path
+        controller = self._cluster_service.controller
+        partitions = self._partitions
+        internal = InternalPartitionAccessor(controller.state, partitions.replicas, partitions.pausing.ready)
+        publisher = OwnMessagePublisher(self._services)
+        cursors = CursorStore(controller, internal, publisher, config.cursors.index_max_bytes, directory)
+        self.tasks.start_soon(retrying, "cursors", cursors.warm)
+        if config.activity.stream_enabled:
+            activity = ActivityPublisher(config.activity, directory, controller, internal, publisher)
+            controller.subscribe(activity.on_operation, activity.on_snapshot)
+            self.tasks.start_soon(retrying, "activity", activity.run)
+        return cursors
+
+    def _client_servicer(
+        self,
+        cursors: CursorStore,
+        group_starts: GroupStartPositionWriter,
+        creator: StreamCreator,
+        responses: MetadataResponseBuilder,
+        forwarder: RpcForwarder,
+        guard: Guard | None,
+    ) -> ApiServicer:
+        services = self._services
+        controller = self._cluster_service.controller
+        requests = self._cluster_service.cluster.requests
+        lookup = PartitionLookup(services)
+        local = LocalHandlers(
+            GroupHeartbeatHandler(controller, self._groups, group_starts, lookup, requests, self.tasks),
+            CursorHandler(cursors, lookup),
+            SubscriptionHandler(
+                services, self.tasks, lookup, self._subscriptions, self._groups.fences, forwarder
+            ),
+            self._partitions.replicas,
+            forwarder,
+        )
+        self._consume = ConsumeHandler(services, self.tasks, self._groups, cursors, local)
+        self._publishing = PublishHandlers(services, self._publishers)
+        return ApiServicer(
+            services,
+            publishing=self._publishing,
+            creator=creator,
+            metadata=MetadataHandler(services, lookup, responses, forwarder),
+            subscriptions=local.subscriptions,
+            keys=KeyFetcher(services, lookup, guard),
+            cursors=local.cursors,
+            groups=self._groups,
+            heartbeats=local.heartbeats,
+            consume=self._consume,
+            forwarder=forwarder,
+        )
 
     async def stop(self) -> None:
         health = self._connections.health
