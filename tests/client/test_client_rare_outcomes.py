@@ -9,7 +9,7 @@ import trio
 
 import liftbridge.client as lc
 from liftbridge.client._connections import credentials
-from liftbridge.client._groups.creation_times import StreamCreationTimeLookup
+from liftbridge.client._groups.reader import StreamCreationTimeLookup
 from liftbridge.client._publish.single import refusal_of
 from liftbridge.client._streams.existing_stream import check_existing_stream
 from liftbridge.client.errors import StatusCode
