@@ -3,8 +3,6 @@
 import pytest
 from seam import EXTENSIONS, check, check_sources
 
-CHECKED = [name for name in EXTENSIONS if name != "_wire"]
-
 SOURCE = """\
 import collections
 import os
@@ -88,7 +86,7 @@ def problems_of(folder, source, stub):
     return check_sources(folder, "example")
 
 
-@pytest.mark.parametrize("extension", CHECKED)
+@pytest.mark.parametrize("extension", EXTENSIONS)
 def test_extension_matches_its_stub(extension):
     assert check(extension) == []
 

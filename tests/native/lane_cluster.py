@@ -119,7 +119,7 @@ class Partition:
         self.sink.checker.refusal = "UNKNOWN", "the disk is full"
         copier = wire.PartitionCopier(leader.copies, leader.holder, wire.copy_mark(STREAM_ID, self.number), 7)
         self.appender = leader.route.appenders[self.number] = wire.PartAppender(
-            leader.table, self.sink, copier, lambda: self.is_shared, lambda callback: callback(True)
+            leader.table, self, copier, lambda: self.is_shared, lambda callback: callback(True)
         )
 
     def elect(self, leader, kept):

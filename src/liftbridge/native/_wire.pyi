@@ -1,11 +1,12 @@
 import ssl
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from abc import abstractmethod
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from enum import IntEnum
-from typing import Any, Final, NoReturn, Protocol, type_check_only
+from typing import Any, Final, NoReturn, Protocol, final, type_check_only
 
 from typing_extensions import Buffer, Self
 
-from liftbridge._log import BatchBuilder, DeduplicationState, KeyTable
+from liftbridge._log import BatchBuilder, DeduplicationState, KeyTable, LogWriterBase
 from liftbridge.protocol.reasons import Reason
 
 class ProtocolError(Exception): ...
@@ -22,7 +23,7 @@ def ttl_of(name: str, value: bytes) -> int: ...
 def deliver_at_of(value: bytes) -> int: ...
 def delay_of(value: bytes) -> int: ...
 def delay_refusal(message: bytes, stream: bytes, retention: int) -> str: ...
-
+@final
 class JobDelayTracker:
     longest: int
     offset: int
@@ -41,6 +42,7 @@ class InboundHttp2Stream:
     def whole(self, max_message: int) -> tuple[int, int, int]: ...
     def peek(self, size: int) -> bytes: ...
     def take(self, size: int, skipped: int = 0) -> bytes: ...
+    @abstractmethod
     def on_data(self) -> None: ...
 
 class Http2FrameReader:
@@ -59,27 +61,38 @@ class Http2FrameReader:
     def frames(self, received: Buffer) -> Iterator[tuple[int, int, int, bytes]]: ...
     def __iter__(self) -> Iterator[tuple[int, int, int, bytes]]: ...
 
+@final
 class AckQueue:
     size: Final[int]
     def __len__(self) -> int: ...
     def release(self, below: int, now: int) -> bytes: ...
 
-class SubscriptionSink:
-    owner: Final[Any]
+@type_check_only
+class SinkOwner(Protocol):
+    """Whoever subscribes on NATS, such as `BatchCommitter`, or `SubjectTracer` in net/nats/traces.py."""
 
+    def on_messages(self) -> None: ...
+
+class SubscriptionSink:
+    owner: Final[SinkOwner]
+
+@final
 class DiscardingSink(SubscriptionSink): ...
 
 class MessageCollectingSink(SubscriptionSink):
-    def __init__(self, owner: object) -> None: ...
+    def __init__(self, owner: SinkOwner) -> None: ...
     def take(self) -> list[tuple[bytes, bytes, bytes]]: ...
 
+@final
 class SubjectFilterSink(SubscriptionSink):
     def __init__(self, target: SubscriptionSink, subjects: Sequence[str]) -> None: ...
 
+@final
 class KeyRouterSink(SubscriptionSink):
     def __init__(self, partitions: int, key_tokens: int, skipped: bytes) -> None: ...
     def set_sink(self, partition: int, sink: SubscriptionSink | None) -> None: ...
 
+@final
 class ReceiveCounters:
     messages_received: int
     bytes_received: int
@@ -111,6 +124,7 @@ class NatsRepublishQueueBase:
     def confirm(self, size: int, count: int) -> None: ...
     def expect_late_copies(self) -> None: ...
     def lose(self) -> None: ...
+    @abstractmethod
     def wake(self) -> None: ...
 
 class StandbyMode(IntEnum):
@@ -120,11 +134,13 @@ class StandbyMode(IntEnum):
     STANDBY_RECORD = 3
     STANDBY_LEAD = 4
 
+@final
 class StandbyMemory:
     limit: int
     used: int
     def __init__(self, limit: int) -> None: ...
 
+@final
 class StandbyBuffer:
     mode: StandbyMode
     record_offset: int
@@ -152,6 +168,7 @@ class StandbyBuffer:
     def matches(self, first: int) -> list[tuple[int, int]]: ...
     def take_awaited(self, end: int) -> list[tuple[int, bytes]]: ...
 
+@final
 class MessageClassifier:
     shares_envelope_acks: bool
     shares_json_acks: bool
@@ -160,11 +177,13 @@ class MessageClassifier:
     def skip_predecessor(self, stream_id: bytes) -> None: ...
     def skip_subjects(self, internal: bytes) -> None: ...
 
+@final
 class MessageChecker:
     check_offsets: bool
     readonly: bool
     refusal: tuple[Reason, str]
 
+@final
 class PendingRecords:
     builder: Final[BatchBuilder]
     has_no_ack: Final[bool]
@@ -172,6 +191,7 @@ class PendingRecords:
     def skip_to(self, next_offset: int) -> None: ...
     def detach_deduplication(self) -> None: ...
 
+@final
 class PendingAcks:
     leader: Final[AckQueue]
     commit: Final[AckQueue]
@@ -182,6 +202,7 @@ class PendingAcks:
     def release(self, leader: int, committed: int, now: int) -> bytes: ...
     def refusals(self) -> bytes: ...
 
+@final
 class PartitionSink(SubscriptionSink):
     classifier: Final[MessageClassifier]
     checker: Final[MessageChecker]
@@ -193,7 +214,7 @@ class PartitionSink(SubscriptionSink):
     messages_undecodable: Final[int]
     def __init__(
         self,
-        owner: object,
+        owner: SinkOwner,
         *,
         stream: bytes,
         base_subject: bytes,
@@ -229,21 +250,25 @@ class PartitionSink(SubscriptionSink):
     def take_held(self) -> bytes: ...
     def shrink(self) -> None: ...
 
+@final
 class OffsetTimeline:
     def record(self, end: int, now: int) -> int: ...
     def continue_at(self, end: int) -> None: ...
     def time_of(self, offset: int) -> int: ...
 
+@final
 class TrafficMeter:
     def __init__(self, now: float | None = None) -> None: ...
     def add(self, messages: int, size: int, now: float) -> None: ...
     def rates(self, now: float) -> tuple[float, float]: ...
 
+@final
 class FirstAndLastEventTime:
     first: int
     latest: int
     def record(self, now: int) -> None: ...
 
+@final
 class DurationHistogram:
     counts: Final[list[int]]
     seconds: Final[float]
@@ -253,15 +278,69 @@ class DurationHistogram:
 class DiskSpaceMonitorBase:
     _stored: int
     _step: int
+    problem: object
     def stored(self, size: int) -> None: ...
+    @abstractmethod
     def look(self) -> None: ...
 
+@type_check_only
+class PartitionMetadata(Protocol):
+    """`PartitionRecord` in core/metadata/model.py."""
+
+    @property
+    def leader_epoch(self) -> int: ...
+
+@type_check_only
+class SyncSettings(Protocol):
+    """`PartitionSettings` in broker/config/partition_settings.py."""
+
+    @property
+    def sync_policy(self) -> str: ...
+    @property
+    def sync_interval(self) -> int: ...
+    @property
+    def sync_bytes(self) -> int: ...
+    @property
+    def batch_max_time(self) -> int: ...
+
+@type_check_only
+class SyncScheduler(Protocol):
+    """`GroupCommitFlusher` in log/flusher.py."""
+
+    def request(
+        self,
+        log: LogWriterBase,
+        done: Callable[[int], None],
+        failed: Callable[[Exception], None],
+        *,
+        delay: float = ...,
+    ) -> None: ...
+
+@type_check_only
+class SyncedRole(Protocol):
+    """`ReplicaRole` in broker/partitions/replica/role.py."""
+
+    def synced(self, offset: int, /) -> None: ...
+
+@type_check_only
+class CommitListener(Protocol):
+    """`CommitWaiters` in broker/partitions/replica/commit_waiters.py."""
+
+    def committed(self) -> None: ...
+
+@type_check_only
+class OpenLog(Protocol):
+    """`Log` in log/log.py."""
+
+    @property
+    def writer(self) -> LogWriterBase: ...
+
 class ReplicaLogBase:
-    stream: Any
-    metadata: Any
-    role: Any
-    settings: Any
-    waiters: Any
+    stream: object
+    metadata: PartitionMetadata
+    role: SyncedRole
+    settings: SyncSettings
+    waiters: CommitListener
     high_watermark: int
     active_at: float
     received: FirstAndLastEventTime
@@ -270,10 +349,19 @@ class ReplicaLogBase:
     sync_times: Final[OffsetTimeline]
     commit_times: Final[OffsetTimeline]
     acks_need_sync: Final[bool]
-    def __init__(self, flusher: object, waiters: object) -> None: ...
+    def __init__(self, flusher: SyncScheduler, waiters: CommitListener) -> None: ...
     def advance(self, high_watermark: int) -> int: ...
-    def request_sync(self, log: object) -> None: ...
+    def request_sync(self, log: OpenLog) -> None: ...
+    @abstractmethod
+    def make_sink(self, owner: SinkOwner) -> PartitionSink: ...
+    @abstractmethod
+    def send_refusals(self, sink: PartitionSink) -> None: ...
+    @abstractmethod
+    def contain(self, task: str, error: Exception) -> None: ...
+    @abstractmethod
+    def _on_sync_failed(self, error: Exception) -> None: ...
 
+@final
 class BatchGatherer:
     def measured(self, seconds: float) -> None: ...
     def record_batch_number(self, number: int) -> None: ...
@@ -282,12 +370,105 @@ class BatchGatherer:
     def delay(self, count: int, now: float) -> float: ...
     def appended(self, count: int, unacked: int, now: float) -> None: ...
 
+@type_check_only
+class CommitRole(Protocol):
+    """`LeaderRole` in broker/partitions/replica/leader_role.py."""
+
+    def has_enough_in_sync(self) -> bool: ...
+    def delay_batch(self, seconds: float) -> None: ...
+    def cancel_delay(self) -> None: ...
+    def refuse_batch(self, cause: str) -> None: ...
+    def refuse_failed_batch(self, error: Exception) -> None: ...
+    def report_writes_restored(self) -> None: ...
+    def bound_waiting_acks(self, enough_in_sync: bool) -> None: ...
+
+@type_check_only
+class IntakeSubscriptions(Protocol):
+    """`NatsSubscriptions` in broker/partitions/nats/nats_subscriptions.py."""
+
+    @property
+    def active(self) -> bool: ...
+
+@type_check_only
+class CommitIntake(Protocol):
+    """`NatsIntake` in broker/partitions/replica/nats_intake.py."""
+
+    @property
+    def is_storing(self) -> bool: ...
+    @property
+    def subscriptions(self) -> IntakeSubscriptions | None: ...
+
+@type_check_only
+class IngestLink(Protocol):
+    """`NatsConnection` in net/nats/connection.py, as the one that delivers messages."""
+
+    @property
+    def connected(self) -> bool: ...
+
+@type_check_only
+class AckConnection(Protocol):
+    """`NatsConnection` in net/nats/connection.py, as the one that sends acks."""
+
+    def enqueue(self, data: bytes) -> object: ...
+
+@type_check_only
+class CommitIngest(Protocol):
+    """`IngestConnection` in broker/partitions/nats/ingest.py."""
+
+    acks_awaited: bool
+    batch_count: int
+    blocked_ack_bytes: int
+    @property
+    def connection(self) -> IngestLink: ...
+    @property
+    def ack_latency(self) -> DurationHistogram: ...
+    @property
+    def paused_by(self) -> Collection[object]: ...
+    def resume_reads(self, partition: object) -> None: ...
+
+@type_check_only
+class AckableOffsets(Protocol):
+    """`HighestAckableOffsets` in native/replication/acks.pxi."""
+
+    @property
+    def leader(self) -> int: ...
+    @property
+    def all(self) -> int: ...
+
+@type_check_only
+class ReplicationState(Protocol):
+    """`LeaderStateMachine` in core/replication/leader.py."""
+
+    @property
+    def high_watermark(self) -> int: ...
+
+@type_check_only
+class CommitFollowers(Protocol):
+    """`PartitionFollowerTracker` in broker/replication/followers.py."""
+
+    @property
+    def machine(self) -> ReplicationState: ...
+    def appended(self, size: int) -> None: ...
+    def commit(self) -> AckableOffsets: ...
+
+@final
 class BatchCommitter:
     sink: Final[PartitionSink]
-    followers: Any
+    followers: CommitFollowers | None
     ended: bool
     refused_batches: int
-    def __init__(self, role: object, replica: ReplicaLogBase, intake: object) -> None: ...
+    def __init__(
+        self,
+        role: CommitRole,
+        replica: ReplicaLogBase,
+        intake: CommitIntake,
+        *,
+        log: LogWriterBase,
+        space: DiskSpaceMonitorBase | None,
+        ingest: CommitIngest,
+        acks: AckConnection,
+        clock: Callable[[], int],
+    ) -> None: ...
     def end(self) -> None: ...
     def open_sink(self) -> PartitionSink: ...
     def admits(self) -> bool: ...
@@ -311,8 +492,9 @@ class NatsParser:
     def feed(self, data: Buffer) -> None: ...
     def parse(self, now: int) -> None | bool | bytes: ...
     def dispatch_messages(self, now: int) -> bytes | None: ...
-    def take_touched(self) -> list[Any]: ...
+    def take_touched(self) -> list[SinkOwner]: ...
 
+@final
 class PlainNatsRoute:
     prefix: Final[bytes]
     mark: Final[bytes]
@@ -348,6 +530,7 @@ class StreamRoute:
     ) -> None: ...
     def mark(self, partition: int, *, readonly: bool, waiting: bool) -> None: ...
 
+@final
 class PermittedRoutes: ...
 
 class RouteTable:
@@ -362,6 +545,7 @@ class RouteTable:
 
 BURST_SECONDS: float
 
+@final
 class QuotaBucket:
     spent_until: Final[float]
     waiting: int
@@ -376,23 +560,27 @@ class TokenBucketQuotaBase:
     def available_at(self, owner: str, now: float) -> float: ...
     def charge_at(self, owner: str, amount: int, now: float) -> int: ...
 
+@final
 class QuotaMeter:
     def __init__(
         self, quotas: tuple[TokenBucketQuotaBase, ...], client: str, clock: Callable[[], float]
     ) -> None: ...
 
+@final
 class PublisherTraffic:
     meter: Final[TrafficMeter]
     messages: Final[int]
     since: Final[int]
     active_at: Final[float]
 
+@final
 class PublisherTable:
     streams: Final[dict[bytes, dict[Any, PublisherTraffic]]]
     count: Final[int]
     def __init__(self, max_per_name: int, max_count: int) -> None: ...
     def remove_idle(self, stream_id: bytes, before: float) -> None: ...
 
+@final
 class PublisherCounter:
     def __init__(self, table: PublisherTable, names: tuple[object, ...]) -> None: ...
     def add(self, stream_id: bytes, messages: int, size: int) -> int: ...
@@ -401,8 +589,11 @@ class PublisherCounter:
 class FrameWriter:
     def __init__(self, send: Callable[[bytes], object], read_cycle: ReadCycle | None = None) -> None: ...
 
+@final
 class PartReceiver(FrameWriter):
-    def __init__(self, table: RouteTable, lanes: LaneTable, space: object = None) -> None: ...
+    def __init__(
+        self, table: RouteTable, lanes: LaneTable, space: DiskSpaceMonitorBase | None = None
+    ) -> None: ...
     def receive(self, frame: bytes, results: FrameWriter) -> int: ...
 
 class InterestWatcherBase:
@@ -411,9 +602,12 @@ class InterestWatcherBase:
     saved: Final[int]
     budget: RequestBudgetBase | None
     def is_urgent(self) -> bool: ...
+    @abstractmethod
     def on_busy(self, copier: PartitionCopier) -> None: ...
+    @abstractmethod
     def wake(self) -> None: ...
 
+@final
 class PartitionCopier:
     route: Final[StreamRoute]
     partition: Final[int]
@@ -428,12 +622,22 @@ class PartitionCopier:
     def drop_held(self, end: int) -> None: ...
     def send_held(self) -> int: ...
 
+@type_check_only
+class PartCommitter(Protocol):
+    """`BatchCommitter`, which tests replace."""
+
+    @property
+    def sink(self) -> PartitionSink: ...
+    def admits(self) -> bool: ...
+    def on_messages(self) -> None: ...
+
+@final
 class PartAppender:
     copier: Final[PartitionCopier]
     def __init__(
         self,
         table: RouteTable,
-        sink: PartitionSink,
+        committer: PartCommitter,
         copier: PartitionCopier,
         is_shared: Callable[[], bool],
         confirm: Callable[[Callable[[bool], None]], None],
@@ -444,6 +648,7 @@ class PartAppender:
 
 TARGET_DELAY: Final[float]
 
+@final
 class LaneShare:
     cost: Final[int]
     window: Final[int]
@@ -451,6 +656,7 @@ class LaneShare:
     on_room: Callable[[], object] | None
     def __init__(self, partitions: int) -> None: ...
 
+@final
 class ShareTable:
     cost: Final[int]
     max_cost: int
@@ -459,9 +665,11 @@ class ShareTable:
     def record_answer(self, share: LaneShare, cost: int) -> None: ...
     def adjust(self, seconds: float) -> None: ...
 
+@final
 class Part:
     is_finished: Final[bool]
 
+@final
 class PublishLane:
     route: Final[StreamRoute]
     partition: Final[int]
@@ -483,14 +691,22 @@ class PublishLane:
     def fail_queued(self, cause: str) -> None: ...
 
 class LaneSupervisorBase:
+    @abstractmethod
     def locate(self, lane: PublishLane) -> None: ...
+    @abstractmethod
     def prepare(self, lane: PublishLane) -> None: ...
+    @abstractmethod
     def flush_nats(self, lane: PublishLane) -> None: ...
+    @abstractmethod
     def wake(self) -> None: ...
+    @abstractmethod
     def explain_timeout(self, lane: PublishLane) -> str: ...
+    @abstractmethod
     def explain_missing_leader(self, stream_id: bytes, partition: int) -> tuple[bool, str]: ...
+    @abstractmethod
     def postpone(self, stream_id: bytes, partition: int) -> str: ...
 
+@final
 class LaneTable:
     supervisor: LaneSupervisorBase
     carries_inboxes: bool
@@ -522,38 +738,47 @@ class PublishWait:
     correlation_id: Final[str]
     def fail(self, reason: Reason, text: str) -> None: ...
 
+@final
 class CallBacklog(PublishWait):
     def resume(self) -> None: ...
 
+@final
 class WindowFull(PublishWait):
     lane: Final[PublishLane]
     share: Final[LaneShare]
     cost: Final[int]
     def resume(self, credit: int) -> None: ...
 
+@final
 class PartitionNotReady(PublishWait):
     def resume(self) -> None: ...
 
+@final
 class MetadataUnconfirmed(PublishWait):
     def resume(self) -> None: ...
 
+@final
 class ProducerUnplaced(PublishWait):
     stream_id: Final[bytes]
     partitions: Final[int]
     producer: Final[int]
     def resume(self, next_numbers: list[list[int]]) -> None: ...
 
+@final
 class AckInboxUnchecked(PublishWait):
     via_nats: Final[bool]
     def resume(self) -> None: ...
 
+@final
 class PayloadLimitUnchecked(PublishWait):
     def resume(self) -> None: ...
 
+@final
 class LaneNotEmpty(PublishWait):
     parts: Final[list[Part]]
     def resume(self) -> None: ...
 
+@final
 class QuotaExceeded(PublishWait):
     charge: Final[tuple[TokenBucketQuotaBase, str, int]]
     def resume(self) -> None: ...
@@ -565,6 +790,7 @@ class CallOwner(Protocol):
     def answered(self) -> None: ...
     def end_soon(self) -> None: ...
 
+@final
 class CallResponses:
     owner: Final[CallOwner | None]
     inbox: Final[bytes]
@@ -585,6 +811,7 @@ class CallResponses:
     def has_failed_in(self, name: bytes) -> bool: ...
     def give_up(self, cause: str) -> None: ...
 
+@final
 class PublishCall(InlineRequestHandler):
     kind: Final[PublishCallKind]
     responses: CallResponses
@@ -641,7 +868,7 @@ class SendBuffer:
     closed_reason: bytes | None
     is_open: bool
     queued: Final[int]
-    def __new__(cls, read_cycle: ReadCycle, *args: Any, **kwargs: Any) -> Self: ...
+    def __new__(cls, read_cycle: ReadCycle, *args: object, **kwargs: object) -> Self: ...
     def has_room(self) -> bool: ...
     def write(self, data: bytes) -> int: ...
     def write_urgent(self, data: bytes) -> None: ...
@@ -668,11 +895,18 @@ class SocketConnectionBase:
     def read_once(self) -> memoryview | None: ...
     def send_tls_output(self) -> bool: ...
     def on_writable(self) -> None: ...
+    @abstractmethod
+    def wait_writable(self) -> None: ...
+    @abstractmethod
+    def schedule_read_cycle(self) -> None: ...
+    @abstractmethod
+    def break_off(self, error: OSError) -> None: ...
 
+@final
 class SocketReader:
     wants_more: Final[bool]
     def __init__(self, connection: SocketConnectionBase, on_data: Callable[[memoryview], bool]) -> None: ...
-    def __call__(self) -> bool: ...
+    def on_readable(self) -> bool: ...
 
 POLLER_POSSIBLE: bool
 
@@ -708,9 +942,13 @@ class RequestBudgetBase:
     is_watched: bool
     def __init__(self, max_held: int, max_unsent: int, write_buffer: int) -> None: ...
     def has_room(self, size: int) -> bool: ...
+    @abstractmethod
     def enqueue(self, stream: Http2MessageStreamBase) -> None: ...
+    @abstractmethod
     def dequeue(self, stream: Http2MessageStreamBase) -> None: ...
+    @abstractmethod
     def serve_waiters(self) -> None: ...
+    @abstractmethod
     def on_shortage(self) -> None: ...
     def write_room(self, unsent: int) -> int: ...
 
@@ -752,6 +990,7 @@ class ConnectionFlowControl:
 
 class InlineRequestHandler: ...
 
+@final
 class MessageDispatcher(InlineRequestHandler):
     def __init__(
         self, handle: Callable[[bytes], int | None], on_invalid: Callable[[ValueError], None], max_work: float
@@ -759,22 +998,37 @@ class MessageDispatcher(InlineRequestHandler):
     def take(self, messages: bytes, start: int) -> int: ...
     def close(self) -> None: ...
 
+@type_check_only
+class ResponseCompressor(Protocol):
+    """`MessageCompressor` in net/rpc/compression.py."""
+
+    def compress(self, messages: bytes) -> bytes: ...
+
+@type_check_only
+class RequestCodec(Protocol):
+    """`MessageCodec` in protocol/grpc_compression.py."""
+
+    def decompress(self, data: bytes, limit: int) -> bytes: ...
+
 class Http2MessageStreamBase(InboundHttp2Stream):
     max_message: int
     needed: int
     responding: bool
     mid_message: bool
     inline_handler: InlineRequestHandler | Callable[[bytes], int] | None
-    compressor: Any
-    request_codec: Any
+    compressor: ResponseCompressor | None
+    request_codec: RequestCodec | None
     flow: Final[ConnectionFlowControl]
     id: Final[int]
     wanted: Final[int]
     is_stalled: bool
     held: Final[int]
     granted: Final[int]
-    def __new__(cls, flow: ConnectionFlowControl, stream_id: int, *args: Any, **kwargs: Any) -> Self: ...
+    def __new__(
+        cls, flow: ConnectionFlowControl, stream_id: int, *args: object, **kwargs: object
+    ) -> Self: ...
     def open_windows(self, send_window: int, receive_window: int) -> None: ...
+    def on_data(self) -> None: ...
     def consumed(self, size: int, kept: int) -> None: ...
     def handled(self) -> None: ...
     def reserve(self, size: int) -> bool: ...
@@ -785,5 +1039,7 @@ class Http2MessageStreamBase(InboundHttp2Stream):
     def send_at_once(self, data: bytes) -> bool: ...
     def write_data(self, data: Buffer) -> None: ...
     def flush(self) -> None: ...
+    @abstractmethod
     def wake(self) -> None: ...
+    @abstractmethod
     def response_headers(self) -> bytes: ...

@@ -82,9 +82,9 @@ class SocketConnection(SocketConnectionBase):
         reader = SocketReader(self, on_data)
         if self.session is not None and self.tls_input.pending and not self.at_eof:
             with self.read_cycle:
-                reader()
+                reader.on_readable()
         if reader.wants_more and not self.at_eof:
-            await read_ready(self.fd, reader, self.read_cycle)
+            await read_ready(self.fd, reader.on_readable, self.read_cycle)
         if reader.wants_more and self.error is not None:
             raise self.error
         return not reader.wants_more

@@ -13,14 +13,16 @@ from __future__ import annotations
 import ssl
 from collections.abc import Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import NoReturn, TypeVar
 
 import trio
 
 from liftbridge.client.errors import RpcError, UnavailableError
 from liftbridge.client.lowlevel import header_blocks, socket_errors
-from liftbridge.native._wire import ConnectionFlowControl, Http2FrameReader, RequestBudgetBase
+from liftbridge.native._wire import ConnectionFlowControl, Http2FrameReader
 from liftbridge.net.rpc import Http2MessageStream, RpcLimits
+from liftbridge.net.rpc.request_budget import RequestBudget
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.protocol import http2
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
@@ -54,6 +56,9 @@ class OutgoingStream(Http2MessageStream):
         self.error: RpcError | None = None
         self._is_request_ended = False
 
+    def response_headers(self) -> bytes:
+        raise AssertionError("`LinkConnection.call` has sent the headers")
+
     def end_request(self) -> None:
         """Tell the other server that no more requests follow."""
         if not self._is_request_ended and not self.finished:
@@ -86,7 +91,7 @@ class LinkConnection:
         self._flow = ConnectionFlowControl(
             transport.output,
             self._frames,
-            RequestBudgetBase(_LIMITS.max_held, _LIMITS.max_unsent, write_buffer),
+            RequestBudget(replace(_LIMITS, write_buffer=write_buffer)),
             send_window=http2.DEFAULT_WINDOW,
             frame_size=http2.DEFAULT_FRAME_SIZE,
             max_partial_bytes=_LIMITS.max_held,  # only links reserve memory, and one reaches neither limit

@@ -1,6 +1,6 @@
 # Routes the acks of messages that went through NATS to their publish calls, and fails those whose acks cannot come.
 #
-# Uses: bytes, envelope, reasons, request, read_cycle, ack_queue, parts, ack_decoding, unacked, routes, lanes,
+# Uses: bytes, envelope, reasons, request, read_cycle, nats, ack_queue, parts, ack_decoding, unacked, routes, lanes,
 # responses, publish
 
 cdef packed struct ReceivedAck:  # followed by the serialized Ack
@@ -27,7 +27,7 @@ cdef class AckRouter(LocalAckSink):
     cdef readonly uint64_t acks_malformed  # not an ack envelope
 
     def __init__(self, bytes prefix):
-        self.owner = self
+        self.owner = <SinkOwner> self
         self.inboxes = prefix + b"."
         self.lanes = LaneTable()
         self.calls = {}
@@ -157,7 +157,7 @@ cdef class AckRouter(LocalAckSink):
         cdef dict by_route = {}
         for responses, number in self.in_nats(0, subject):
             route = (<Part> responses.unacked.find(number).part).lane.route
-            by_route.setdefault(route, []).append((responses, number))
+            (<list> by_route.setdefault(route, [])).append((responses, number))
         for route, messages in by_route.items():
             # With `nats-plain`, NATS may have refused only the plain copy, so the message may be stored.
             reason = "OUTCOME_UNKNOWN" if route.acked or route.marks is not None else "INTERNAL"

@@ -147,7 +147,7 @@ cdef class PendingBatch:
             if self.error_bytes > MAX_ERROR_BYTES:
                 code, reason, _ = decode_error(error)
                 error = encode_error(code, reason, b"the batch has too many different errors; publish fewer messages")
-        self.refusals.setdefault(error, []).append(index)
+        (<list> self.refusals.setdefault(error, [])).append(index)
         self.unanswered -= 1
         return 0
 

@@ -43,11 +43,13 @@ cdef class MessageChecker:
 
     @refusal.setter
     def refusal(self, tuple refusal):
+        cdef Text reason, cause
+        cdef bytes encoded
         reason, cause = self.cause = refusal
-        text = with_advice(reason, cause.encode()[:MAX_REASON].decode(errors="ignore"))
+        encoded = cause.encode()
         self.has_failed_write = reason == "UNKNOWN" and cause != ""
         self.closed_reason = reason.encode()
-        self.closed_text = text.encode()
+        self.closed_text = text_with_advice(reason, encoded[:MAX_REASON].decode("utf-8", "ignore"))
         self.closed = refusal_for(self.closed_reason, self.closed_text, ACK_UNKNOWN)
 
     # -- the message itself

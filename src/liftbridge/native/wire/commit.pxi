@@ -11,6 +11,16 @@
 #
 # Uses: bytes, gathering, pending_records, partition, progress
 
+ctypedef object AckableOffsets
+ctypedef object AckConnection
+ctypedef object CommitFollowers
+ctypedef object CommitIngest
+ctypedef object CommitIntake
+ctypedef object CommitRole
+ctypedef object IngestLink
+ctypedef object IntakeSubscriptions
+ctypedef object ReplicationState
+
 cdef enum:
     # The maximum size of a partition's pending acks. Beyond it, the leader role pauses reading or sends negative acks.
     # Partitions with too few in-sync replicas share this limit, because their acks may wait indefinitely.
@@ -21,26 +31,29 @@ cdef enum:
 cdef class BatchCommitter:
     """The data path of a partition leader: it owns the sink, appends its batches, commits them and releases acks.
 
-    Arguments:
-        role: the `LeaderRole`.
-        replica: its `ReplicaLog`, with an open log.
-        intake: its `NatsIntake`.
+    The stub (native/_wire.pyi) declares its collaborators, and names their classes. `clock` returns ns since the epoch.
     """
 
-    cdef object role, intake
+    cdef CommitRole role
+    cdef CommitIntake intake
     cdef ReplicaLogBase replica
     cdef LogWriterBase log
     cdef readonly PartitionSink sink
-    cdef public object followers  # the other replicas, or None if there are none
+    cdef public CommitFollowers followers  # the other replicas, or None if there are none
     cdef readonly bint ended  # whether this leader has stopped storing messages
     cdef int64_t blocked_ack_bytes  # its part of `IngestConnection.blocked_ack_bytes`
     cdef public uint64_t refused_batches  # how many batches in a row could not be written
     cdef BatchGatherer gatherer
     cdef bint batch_waits  # whether the role's timer or the next commit will call `append`
     cdef bint has_timer  # whether that is the timer
-    cdef object space, ingest, acks, clock
+    cdef DiskSpaceMonitorBase space  # None if the free space does not matter
+    cdef CommitIngest ingest
+    cdef IngestLink nats
+    cdef AckConnection acks
+    cdef object clock
     # The metadata objects that were last read, and the values derived from them.
-    cdef object metadata, stream
+    cdef PartitionMetadata metadata
+    cdef object stream
     cdef uint64_t epoch
     cdef bint enough_in_sync
     # Ack latency is sampled for one batch at a time, from the socket read that received it until its last ack.
@@ -49,23 +62,25 @@ cdef class BatchCommitter:
     cdef double timed_since
     cdef bint timed_commit  # whether the timed batch has acks that wait for the commit
 
-    def __init__(self, role, ReplicaLogBase replica not None, intake):
-        data = <object> replica
-        services = data.services
+    def __init__(
+        self, CommitRole role, ReplicaLogBase replica not None, CommitIntake intake, *, LogWriterBase log not None,
+        DiskSpaceMonitorBase space, CommitIngest ingest, AckConnection acks, clock,
+    ):
         self.role = role
         self.intake = intake
         self.replica = replica
-        self.log = data.log.writer
-        self.space = data.space
-        self.ingest = services.ingest
-        self.acks = services.acks
-        self.clock = services.clock
-        self.ack_latency = services.ingest.ack_latency
+        self.log = log
+        self.space = space
+        self.ingest = ingest
+        self.nats = ingest.connection
+        self.acks = acks
+        self.clock = clock
+        self.ack_latency = ingest.ack_latency
         self.gatherer = BatchGatherer()
 
     def open_sink(self) -> PartitionSink:
         """Create the sink, which continues at the end of the log. Call this before any other method."""
-        self.sink = (<object> self.replica).make_sink(self)
+        self.sink = self.replica.make_sink(self)
         return self.sink
 
     cdef inline int read_metadata(self) except -1:
@@ -73,7 +88,7 @@ cdef class BatchCommitter:
         cdef ReplicaLogBase replica = self.replica
         if replica.metadata is not self.metadata or replica.stream is not self.stream:
             self.epoch = replica.metadata.leader_epoch
-            self.enough_in_sync = len(replica.metadata.isr) >= replica.metadata.required_isr(replica.stream.guarantees)
+            self.enough_in_sync = self.role.has_enough_in_sync()
             self.metadata = replica.metadata
             self.stream = replica.stream
         return 0
@@ -85,11 +100,12 @@ cdef class BatchCommitter:
 
     def admits(self) -> bool:
         """Return whether publish calls may add messages to the sink directly. They must not pass held messages."""
+        cdef IntakeSubscriptions subscriptions
         if self.ended or self.sink.keeping or not self.intake.is_storing:
             return False
         subscriptions = self.intake.subscriptions
         is_subscribed = subscriptions is not None and subscriptions.active
-        return is_subscribed and self.ingest.connection.connected and not self.ingest.paused_by
+        return is_subscribed and self.nats.connected and not self.ingest.paused_by
 
     def on_messages(self) -> None:
         """Append the messages in the sink, unless the batch waits for more. This is called after each read."""
@@ -110,7 +126,7 @@ cdef class BatchCommitter:
                 self.role.delay_batch(delay)
             self.send_refusals()
         except Exception as error:  # the caller reads for many partitions
-            (<object> self.replica).contain("append", error)
+            self.replica.contain("append", error)
         bytes_clear(&self.sink.headers)
 
     cdef bint may_wait_for_commit(self) except -1:
@@ -135,7 +151,7 @@ cdef class BatchCommitter:
 
     cdef inline int send_refusals(self) except -1:
         if self.sink.acks.encoder.refused.length:
-            (<object> self.replica).send_refusals(self.sink)
+            self.replica.send_refusals(self.sink)
         return 0
 
     cpdef int append(self) except -1:
@@ -154,7 +170,7 @@ cdef class BatchCommitter:
                 self.commit_stored()
             return 0
         if self.space is not None and self.space.problem is not None:
-            self.role.refuse_batch(self.space.problem)
+            self.role.refuse_batch(str(self.space.problem))
             return 0
         self.read_metadata()
         replica._received.record(sink.records.builder.max_timestamp)
@@ -197,7 +213,7 @@ cdef class BatchCommitter:
             self.blocked_ack_bytes = size
         return self.ingest.blocked_ack_bytes if size else 0
 
-    cpdef int count_appended(self, int64_t count, size) except -1:
+    cpdef int count_appended(self, int64_t count, int64_t size) except -1:
         """Count appended messages and bytes in the replica's statistics, and notify the followers."""
         if count:
             self.replica.stored.add(count, size, self.replica.active_at)
@@ -230,9 +246,12 @@ cdef class BatchCommitter:
         """Advance the high watermark as far as the ISR allows, and release acks. This replica has stored everything
         below `offset` as durably as the sync policy requires."""
         cdef int64_t high_watermark = self.replica.high_watermark
+        cdef AckableOffsets limits
+        cdef ReplicationState machine
         if self.followers is not None:
             limits = self.followers.commit()
-            return self.release(limits.leader + 1, limits.all + 1, self.followers.machine.high_watermark)
+            machine = self.followers.machine
+            return self.release(limits.leader + 1, limits.all + 1, machine.high_watermark)
         self.read_metadata()
         if self.enough_in_sync:
             high_watermark = offset - 1

@@ -81,7 +81,7 @@ cdef class PartitionCopier:
         self.held = []
         memcpy(self.mark.start, <const char*> mark, MARKED_START)
         self.mark.producer = producer
-        self.partition = int.from_bytes(mark[MARKED_START - 4 :], "little")
+        memcpy(&self.partition, self.mark.start + MARKED_START - 4, 4)
 
     @property
     def copy_subject(self) -> bytes:

@@ -1,5 +1,8 @@
+ctypedef object SinkOwner
+
+
 cdef class SubscriptionSink:
-    cdef readonly object owner
+    cdef readonly SinkOwner owner
     cdef bint touched
     cdef bint filters  # whether this is a `SubjectFilterSink`
     cdef bint routes  # whether this is a `KeyRouterSink`

@@ -102,7 +102,7 @@ cdef class DiscardingSink(SubscriptionSink):
     """A sink that ignores its messages."""
 
     def __cinit__(self):
-        self.owner = self
+        self.owner = <SinkOwner> self
 
 
 cdef class MessageCollectingSink(SubscriptionSink):
@@ -110,7 +110,7 @@ cdef class MessageCollectingSink(SubscriptionSink):
 
     cdef readonly list messages
 
-    def __init__(self, owner):
+    def __init__(self, SinkOwner owner):
         self.owner = owner
         self.messages = []
 
@@ -143,7 +143,7 @@ cdef class SubjectFilterSink(SubscriptionSink):
     def __cinit__(self, SubscriptionSink target not None, subjects):
         self.target = target
         self.filters = True
-        self.accepted = FilterRules([subject.encode() for subject in subjects])
+        self.accepted = FilterRules([(<str?> subject).encode() for subject in subjects])
 
 
 @cython.final
@@ -345,6 +345,7 @@ cdef class NatsParser:
 
         Returns None if more bytes are needed, or a control line (handle it and call again). Raises ProtocolError.
         """
+        cdef SinkOwner owner
         while True:
             step = self.parse(now)
             failure = None

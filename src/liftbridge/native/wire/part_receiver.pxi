@@ -6,8 +6,10 @@
 # A part is usually stored before NATS has its copies. It waits for their confirmation instead if another stream
 # records the subject, if NATS lags behind, or if NATS has not just accepted a copy of this subject and size.
 #
-# Uses: bytes, envelope, reasons, request, read_cycle, direct, incoming, parts, pending_parts, partition, routes,
-# outgoing, copier, lanes
+# Uses: bytes, envelope, reasons, request, read_cycle, direct, incoming, progress, parts, pending_parts, partition,
+# routes, outgoing, copier, lanes
+
+ctypedef object PartCommitter
 
 cdef bytes PREDECESSOR_MISSING = temporary_error("the leader has not stored earlier messages to the partition")
 cdef bytes NOT_ADMITTING = temporary_error("the leader has stopped accepting messages")
@@ -21,15 +23,14 @@ cdef class PartReceiver(FrameWriter):
     """Passes parts to the partitions that this server leads.
 
     It is also the `FrameWriter` of this server's own `lanes`, whose supervisor must be set.
-    `space` has the attribute `problem`, which is None unless the disk is full.
     """
 
     cdef RouteTable table
     cdef FrameWriter own_results
     cdef LaneSupervisorBase supervisor
-    cdef object space
+    cdef DiskSpaceMonitorBase space
 
-    def __init__(self, RouteTable table not None, LaneTable lanes not None, space=None):
+    def __init__(self, RouteTable table not None, LaneTable lanes not None, DiskSpaceMonitorBase space=None):
         self.table = table
         self.own_results = lanes
         self.supervisor = lanes.supervisor
@@ -59,6 +60,7 @@ cdef class PartReceiver(FrameWriter):
         )
         cdef StreamRoute route = self.table.routes_by_id.get(stream_id)
         cdef PartAppender appender = None if route is None else route.appenders.get(header.partition)
+        cdef Text cause
         if appender is not None and appender.admits():
             if appender.sink.checker.readonly or (self.space is not None and self.space.problem is not None):
                 if cause := self.supervisor.postpone(stream_id, header.partition):
@@ -83,22 +85,21 @@ cdef class PartAppender:
     cdef readonly PartitionCopier copier
     cdef readonly PartitionSink sink
     cdef PendingParts pending
-    cdef object admits, on_messages  # of the sink's owner
+    cdef object admits, on_messages  # of the committer, bound once
     cdef object is_shared
     cdef uint64_t table_version  # for which the route of `copier` and the next attribute are valid
     cdef bint has_other_recorders
 
     def __init__(
-        self, RouteTable table not None, PartitionSink sink not None, PartitionCopier copier not None, is_shared,
-        confirm,
+        self, RouteTable table not None, PartCommitter committer, PartitionCopier copier not None, is_shared, confirm,
     ):
         self.table = table
         self.copies = table.copies
         self.copier = copier
-        self.sink = sink
-        self.admits = sink.owner.admits
-        self.on_messages = sink.owner.on_messages
-        self.pending = sink.acks.parts
+        self.sink = committer.sink
+        self.admits = committer.admits
+        self.on_messages = committer.on_messages
+        self.pending = self.sink.acks.parts
         self.pending.confirm = confirm
         self.is_shared = is_shared
 
@@ -149,7 +150,7 @@ cdef class PartAppender:
         cdef StreamRoute route = self.copier.route
         if header.numbering != NUMBERED_PER_STREAM:
             return False
-        if header.key_partitions >= self.table.routes_by_id.get(route.stream_id, route).partitions:
+        if header.key_partitions >= (<StreamRoute> self.table.routes_by_id.get(route.stream_id, route)).partitions:
             return False
         end = self.sink.records.deduplication.next_number(header.producer)
         for _ in range(header.count):

@@ -40,7 +40,7 @@ cdef class PartitionSink(SubscriptionSink):
     """
 
     def __init__(
-        self, owner, *, bytes stream, bytes base_subject, BatchBuilder builder, int64_t next_offset,
+        self, SinkOwner owner, *, bytes stream, bytes base_subject, BatchBuilder builder, int64_t next_offset,
         int64_t last_timestamp, size_t max_message_bytes, uint32_t batch_max_messages, bint check_offsets,
         size_t max_ack_bytes=1048576, LocalAckSink router=None, ReceiveCounters counts=None, bytes internal=b"",
         DeduplicationState deduplication=None, bytes json_name=b"", bytes mark=None,

@@ -1,3 +1,10 @@
+ctypedef object CommitListener
+ctypedef object OpenLog
+ctypedef object PartitionMetadata
+ctypedef object SyncedRole
+ctypedef object SyncScheduler
+ctypedef object SyncSettings
+
 cdef struct TimelineEntry:
     int64_t end  # the entry covers the offsets from the previous entry's end up to this one
     int64_t time  # when those offsets were reached, or 0 if that is unknown
@@ -47,22 +54,23 @@ cdef class DurationHistogram:
 
 cdef class DiskSpaceMonitorBase:
     cdef public int64_t _stored, _step
+    cdef public object problem  # why messages must not be stored, or None
 
     cpdef stored(self, int64_t size)
 
 
 cdef class ReplicaLogBase:
     cdef public object stream
-    cdef public object metadata
-    cdef public object role
+    cdef public PartitionMetadata metadata
+    cdef public SyncedRole role
     cdef public int64_t high_watermark
     cdef public double active_at
     cdef FirstAndLastEventTime _received
     cdef readonly TrafficMeter stored, sent
     cdef readonly OffsetTimeline sync_times, commit_times
-    cdef readonly object waiters
-    cdef object flusher
-    cdef object _settings
+    cdef readonly CommitListener waiters
+    cdef SyncScheduler flusher
+    cdef SyncSettings _settings
     cdef readonly bint acks_need_sync  # this and the next three attributes are derived from `settings`
     cdef bint delays_syncs
     cdef double batch_seconds

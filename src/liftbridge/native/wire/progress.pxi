@@ -163,7 +163,7 @@ cdef class ReplicaLogBase:
         self.sync_times = OffsetTimeline()
         self.commit_times = OffsetTimeline()
 
-    def __init__(self, flusher, waiters):
+    def __init__(self, SyncScheduler flusher, CommitListener waiters):
         self.flusher = flusher
         self.waiters = waiters
 
@@ -180,7 +180,7 @@ cdef class ReplicaLogBase:
         return self._settings
 
     @settings.setter
-    def settings(self, settings):
+    def settings(self, SyncSettings settings):
         self._settings = settings
         self.acks_need_sync = settings.sync_policy == "always"
         self.delays_syncs = settings.sync_policy == "interval"
@@ -194,7 +194,7 @@ cdef class ReplicaLogBase:
             self.waiters.committed()
         return 0
 
-    def request_sync(self, log) -> None:
+    def request_sync(self, OpenLog log) -> None:
         """Request a sync as the sync policy requires. Rolled segments are synced even under the policy `never`."""
         self.request_sync_of(<LogWriterBase?> log.writer)
 
@@ -209,3 +209,21 @@ cdef class ReplicaLogBase:
         """Handle the end of a sync. Everything below `synced_offset` is on disk."""
         self.sync_times.record(synced_offset, wall_clock())
         self.role.synced(synced_offset)
+
+    # -- for the subclass to define
+
+    def make_sink(self, owner):
+        """Return a `PartitionSink` that continues at the end of the log."""
+        raise NotImplementedError
+
+    def send_refusals(self, sink):
+        """Send the negative acks of a sink."""
+        raise NotImplementedError
+
+    def contain(self, task, error):
+        """Handle an unexpected exception."""
+        raise NotImplementedError
+
+    def _on_sync_failed(self, error):
+        """Handle a sync that has failed."""
+        raise NotImplementedError

@@ -60,10 +60,15 @@ cdef class PublishCall(InlineRequestHandler):
         stream has the setting `nats-plain`.
         """
         cdef StreamRoute route = StreamRoute(b"", subject, 1, False)
+        cdef PlainNatsRoute plain
         route.acked = True  # with this flag, a publish that NATS refuses is reported as possibly stored
         if plain_recorders:
-            route.marks = b"".join({plain.mark: None for plain, _ in plain_recorders})
-            route.prefixes = [b"%s%d." % (plain.prefix, partition) for plain, partition in plain_recorders]
+            marks = {}
+            route.prefixes = []
+            for plain, partition in plain_recorders:
+                marks[plain.mark] = None
+                route.prefixes.append(b"%s%d." % (plain.prefix, partition))
+            route.marks = b"".join(marks)
         self.subject_stream = self.responses.stream_of(route)
 
     def restrict(self, permit not None, PermittedRoutes permitted not None) -> None:
@@ -385,6 +390,7 @@ cdef class PublishCall(InlineRequestHandler):
         """Implement `find` for a restricted call. Denials are cached per call, so that each call is audited."""
         cdef dict permitted = self.permitted.current(self.table)
         cdef StreamRoute route = permitted.get(name)
+        cdef Text reason, text
         if route is not None:
             return route
         if name in self.unusable:
@@ -394,7 +400,8 @@ cdef class PublishCall(InlineRequestHandler):
         if (denial := self.permit(name)) is None:
             route = self.table.routes.get(name)
         else:
-            self.denial = encode_error(ERROR_PERMISSION_DENIED, denial[0].encode(), denial[1].encode())
+            reason, text = denial
+            self.denial = encode_error(ERROR_PERMISSION_DENIED, reason.encode(), text.encode())
         if route is not None:
             permitted[name] = route
         elif len(name) <= MAX_INBOX:

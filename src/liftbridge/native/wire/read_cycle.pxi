@@ -224,8 +224,7 @@ cdef class RequestBudgetBase:
         above 1/2    connections become narrow (http2.pxi), so that each large request needs a reservation
         above 3/4    reservations wait (stream.pxi); the rest is for what handlers make of their requests
 
-    `RequestBudget` (net/rpc/request_budget.py) has the waiting calls. A connection with one call needs none, and uses
-    this class alone.
+    `RequestBudget` (net/rpc/request_budget.py) has the calls that wait.
     """
 
     def __init__(self, int64_t max_held, int64_t max_unsent, int64_t write_buffer):

@@ -1,3 +1,6 @@
+# Unlike `str`, this type admits subclasses, such as `Reason`.
+ctypedef object Text  # builtins.str
+
 cdef enum:
     # Ack.Error
     ACK_OK = 0
@@ -37,6 +40,8 @@ cdef bint is_valid_error(const uint8_t* p, const uint8_t* end) noexcept
 cdef tuple decode_error(bytes error)
 # `offset` is the newest one of the key in a conflict.
 cdef bytes error_of_refusal(const Refusal* refusal, int64_t offset)
+# Return a cause, followed by the advice for its reason.
+cdef bytes text_with_advice(reason, cause)
 # Return the error for a message that is not stored and may be published again.
 cdef bytes temporary_error(str cause)
 # Return the error for a `Reason` and a text.

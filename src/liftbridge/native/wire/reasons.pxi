@@ -21,7 +21,7 @@ cdef tuple error_of_ack(uint64_t error, bytes reason, bytes text):
         return ERROR_BAD_REQUEST, b"MESSAGE_TOO_LARGE", text
     if error == ACK_ENCRYPTION:
         return ERROR_ENCRYPTION, b"ENCRYPTION_FAILED", b"the value could not be encrypted"
-    reason = reason or reason_in_ack(text.decode()).encode()
+    reason = reason or (<Text> reason_in_ack(text.decode())).encode()
     if reason == b"READONLY":
         return ERROR_READONLY, reason, text
     if reason == b"KEY_CONFLICT":
@@ -74,11 +74,17 @@ cdef bytes error_of_refusal(const Refusal* refusal, int64_t offset):
     return encode_error(code, reason, text, <uint64_t> offset if reason == b"KEY_CONFLICT" else 0)
 
 
+cdef bytes text_with_advice(reason, cause):
+    cdef Text text = with_advice(reason, cause)
+    return text.encode()
+
+
 cdef bytes temporary_error(str cause):
-    return encode_error(ERROR_INTERNAL, b"PUBLISH_AGAIN", with_advice("PUBLISH_AGAIN", cause).encode())
+    return encode_error(ERROR_INTERNAL, b"PUBLISH_AGAIN", text_with_advice("PUBLISH_AGAIN", cause))
 
 
 cdef bytes error_of_failure(tuple failure):
+    cdef Text reason, text
     reason, text = failure
     return encode_error(ERROR_INTERNAL, reason.encode(), text.encode())
 
@@ -96,6 +102,7 @@ cdef bytes too_large_for_nats(size_t size, size_t limit):
 
 
 cdef object class_of(bytes error):
+    cdef bytes reason
     code, reason, _ = decode_error(error)
     return classify(reason.decode(), "UNKNOWN" if code in (ERROR_UNKNOWN, ERROR_INTERNAL) else "BAD_REQUEST")
 
@@ -109,8 +116,9 @@ cdef bint needs_reconnect(bytes error) except -1:
 
 
 cdef str cause_of(bytes error):
+    cdef bytes reason, text
     _, reason, text = decode_error(error)
-    return text.decode().removesuffix(with_advice(reason.decode(), ""))
+    return text.removesuffix(text_with_advice(reason.decode(), "")).decode()
 
 
 cdef bytes with_unknown_outcome(bytes error):
@@ -118,8 +126,8 @@ cdef bytes with_unknown_outcome(bytes error):
     # The leader looks for the number before it gives any other refusal.
     if reason != b"READONLY" and (reason == b"EARLIER_MESSAGES_MISSING" or not is_temporary(error)):
         return error
-    text = with_advice("OUTCOME_UNKNOWN", cause_of(error))
-    return encode_error(ERROR_INTERNAL if code == ERROR_INTERNAL else ERROR_UNKNOWN, b"OUTCOME_UNKNOWN", text.encode())
+    text = text_with_advice("OUTCOME_UNKNOWN", cause_of(error))
+    return encode_error(ERROR_INTERNAL if code == ERROR_INTERNAL else ERROR_UNKNOWN, b"OUTCOME_UNKNOWN", text)
 
 
 cdef inline size_t reason_code_size(size_t length) noexcept nogil:

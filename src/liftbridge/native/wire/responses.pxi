@@ -57,7 +57,9 @@ cdef class CallResponses(PartOwner):
     @property
     def end_cause(self) -> tuple:
         """The reason and the cause of the error with which the call has to end, or None."""
-        return None if self.ending is None else (decode_error(self.ending)[1].decode(), cause_of(self.ending))
+        if self.ending is None:
+            return None
+        return (<bytes> decode_error(self.ending)[1]).decode(), cause_of(self.ending)
 
     def is_settled_in(self, bytes name) -> bool:
         """Return whether all messages to a stream have their results."""
@@ -179,7 +181,7 @@ cdef class CallResponses(PartOwner):
             return True
         if self.failures is None:
             self.failures = {}
-        self.failures.setdefault(name, {}).setdefault(partition, error)
+        (<dict> self.failures.setdefault(name, {})).setdefault(partition, error)
         if numbering == NUMBERED_PER_STREAM or partition == PARTITION_BY_KEY:
             self.end_soon(error)
         if numbering != NUMBERED_PER_STREAM:

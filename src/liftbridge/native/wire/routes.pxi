@@ -81,7 +81,8 @@ cdef class RouteTable:
         self.version += 1
 
     def remove(self, bytes name) -> None:
-        if (route := self.routes.pop(name, None)) is not None:
+        cdef StreamRoute route = self.routes.pop(name, None)
+        if route is not None:
             self.routes_by_id.pop(route.stream_id, None)
         self.version += 1
 

@@ -1,12 +1,15 @@
 from posix.uio cimport iovec, writev
 
+ctypedef object TlsSession  # ssl.SSLObject
+ctypedef object TlsBuffer  # ssl.MemoryBIO
+
 
 cdef class SocketConnectionBase:
     cdef readonly int fd
     cdef readonly ReadCycle read_cycle
     cdef readonly SendBuffer output
-    # The `ssl.SSLObject` after its handshake, or None, and its two memory BIOs.
-    cdef public object session, tls_input, tls_output
+    cdef public TlsSession session  # None without TLS, and until the handshake has ended
+    cdef public TlsBuffer tls_input, tls_output
     cdef readonly bint at_eof  # whether the peer has sent everything, or reading has failed
     cdef public object error  # the first error of the socket or the session, or None
     cdef bint read_was_full

@@ -190,10 +190,24 @@ cdef class SocketConnectionBase:
         self.start = 0
         bytes_free(&self.unsent)
 
+    # -- for the subclass to define
+
+    def wait_writable(self):
+        """Arrange a call of `on_writable` when the socket has room."""
+        raise NotImplementedError
+
+    def schedule_read_cycle(self):
+        """Schedule a read cycle, which flushes what a task has written."""
+        raise NotImplementedError
+
+    def break_off(self, error):
+        """Handle a write error."""
+        raise NotImplementedError
+
 
 @cython.final
 cdef class SocketReader:
-    """The poller's callback for a connection. It passes each read to `on_data`, until that returns False."""
+    """Passes each read of a connection to `on_data`, until that returns False. The poller calls `on_readable`."""
 
     cdef SocketConnectionBase connection
     cdef object on_data
@@ -204,7 +218,7 @@ cdef class SocketReader:
         self.on_data = on_data
         self.wants_more = True
 
-    def __call__(self) -> bool:
+    def on_readable(self) -> bool:
         if (data := self.connection.read_once()) is not None:
             self.wants_more = self.on_data(data)
         return self.wants_more and not self.connection.at_eof

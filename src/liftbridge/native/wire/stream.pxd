@@ -1,3 +1,7 @@
+ctypedef object ResponseCompressor
+ctypedef object RequestCodec
+
+
 cdef class InlineRequestHandler:
     # Internal to this part:
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1
@@ -12,8 +16,8 @@ cdef class Http2MessageStreamBase(InboundHttp2Stream):
     cdef public bint mid_message  # whether a task has sent only part of a message
     # An `InlineRequestHandler`, or a function that gets the requests and returns how many bytes it has handled.
     cdef public object inline_handler
-    cdef public object compressor  # the `MessageCompressor` for responses, or None if the caller has not asked for one
-    cdef public object request_codec  # the `MessageCodec` of compressed requests, or None if there must be none
+    cdef public ResponseCompressor compressor  # None if the caller has not asked for one
+    cdef public RequestCodec request_codec  # None if there must be no compressed requests
     cdef int64_t full_window
     cdef int64_t extra_window  # the part of `full_window` that it has gained
     cdef readonly int64_t wanted  # the size of the reservation for which the call waits, or 0

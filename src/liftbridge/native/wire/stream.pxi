@@ -345,3 +345,13 @@ cdef class Http2MessageStreamBase(InboundHttp2Stream):
             count = count + 1
         writer.hand_over()
         return socket.send_parts(parts, 2 * count)
+
+    # -- for the subclass to define
+
+    def wake(self):
+        """Wake the handler, which waits for more data."""
+        raise NotImplementedError
+
+    def response_headers(self):
+        """Set `responding`, and return the HEADERS frame that precedes the first response."""
+        raise NotImplementedError

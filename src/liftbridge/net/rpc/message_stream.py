@@ -15,7 +15,7 @@ import trio
 from liftbridge.native._wire import STREAM_CHUNK, ConnectionFlowControl, Http2MessageStreamBase
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol import http2
-from liftbridge.protocol.grpc_compression import DecompressedTooLargeError, compress_messages
+from liftbridge.protocol.grpc_compression import DecompressedTooLargeError, MessageCodec, compress_messages
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.http2 import Http2ErrorCode, Http2StreamFailure
 from liftbridge.protocol.reasons import Reason
@@ -43,6 +43,7 @@ class Http2MessageStream(Http2MessageStreamBase):
     __slots__ = ("_arrived", "_window_changed", "connection", "was_delayed")
 
     compressor: MessageCompressor | None
+    request_codec: MessageCodec | None
 
     def __init__(self, flow: ConnectionFlowControl, stream_id: int, connection: StreamCarrier) -> None:
         self.connection = connection
@@ -134,6 +135,7 @@ class Http2MessageStream(Http2MessageStreamBase):
         self._check_message(flag, length)
         size = PREFIX_SIZE + length
         if flag:  # unless a message declares its size, that is known only when it is too late to wait
+            assert self.request_codec is not None, "`_check_message` has checked the flag"
             head = self.peek(min(size, self.waiting, _HEAD_BYTES))[PREFIX_SIZE:]
             memory = size + copies * min(self.max_message, self.request_codec.max_size(head, length))
         else:
@@ -164,8 +166,9 @@ class Http2MessageStream(Http2MessageStreamBase):
         size = PREFIX_SIZE + length
         if not flag:
             return self.take(size, PREFIX_SIZE)
+        assert self.request_codec is not None, "`_check_message` has checked the flag"
         try:
-            message: bytes = self.request_codec.decompress(self.peek(size)[PREFIX_SIZE:], self.max_message)
+            message = self.request_codec.decompress(self.peek(size)[PREFIX_SIZE:], self.max_message)
         except DecompressedTooLargeError:
             limit = f"the limit is {self.max_message} (limits.request.max.bytes)"
             raise rpc_error(

@@ -129,7 +129,7 @@ class Leader(wire.LaneSupervisorBase):
         self.upstream = publish.upstream(LIMIT)
         self.upstream.limit = LIMIT
         copies = self.copies = Copies(wire.ReadCycle(), self.upstream)
-        self.sink = wire.PartitionSink(
+        self.sink = owner.sink = wire.PartitionSink(
             owner, stream=b"s", base_subject=b"s", builder=BatchBuilder(), next_offset=0, last_timestamp=0,
             max_message_bytes=LIMIT, batch_max_messages=LIMIT, check_offsets=False,
             mark=wire.copy_mark(bytes(16), 0),
@@ -145,7 +145,7 @@ class Leader(wire.LaneSupervisorBase):
         self.call = router.open(owner, routes, self.upstream, kind)
         copier = wire.PartitionCopier(copies, wire.InterestWatcherBase(), wire.copy_mark(bytes(16), 0), 7)
         self.appender = route.appenders[0] = wire.PartAppender(
-            routes, self.sink, copier, lambda: False, lambda callback: callback(True)
+            routes, owner, copier, lambda: False, lambda callback: callback(True)
         )
         self.receiver = wire.PartReceiver(routes, self.lanes)
         self.writer: wire.FrameWriter = self.receiver

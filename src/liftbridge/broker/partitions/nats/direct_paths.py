@@ -18,11 +18,11 @@ from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.native._wire import (
+    BatchCommitter,
     InterestWatcherBase,
     Part,
     PartAppender,
     PartitionCopier,
-    PartitionSink,
     PlainNatsRoute,
     RouteTable,
     StreamRoute,
@@ -103,14 +103,14 @@ class DirectPublishRegistry:
         self,
         stream: StreamRecord,
         partition_id: int,
-        sink: PartitionSink,
+        committer: BatchCommitter,
         confirm: Callable[[Callable[[bool], None]], None],
     ) -> PartAppender:
         """Register a new leader. `confirm` tells a callback whether it still leads."""
         is_shared = partial(self._is_shared, stream.partition_subject(partition_id))
         mark = copy_mark(stream.stream_id.bytes, partition_id)
         copier = PartitionCopier(self.copies, self._interest, mark, secrets.randbits(64) | 1)
-        appender = PartAppender(self._routes, sink, copier, is_shared, confirm)
+        appender = PartAppender(self._routes, committer, copier, is_shared, confirm)
         route = self._routes.get(stream.name.encode())
         if route is not None and route.stream_id == stream.stream_id.bytes:
             route.appenders[partition_id] = appender

@@ -71,6 +71,7 @@ class LeaderRole(ReplicaRole):
     The constructor raises OSError or LogError, or ValueError if the log already has a newer epoch.
 
     Attributes:
+        followers: the replication state of the followers, or None if the partition has a single replica.
         mirror: the progress of copying from the source if the stream is a mirror, and otherwise None.
     """
 
@@ -87,6 +88,7 @@ class LeaderRole(ReplicaRole):
         "_sink",
         "_timer",
         "committer",
+        "followers",
         "mirror",
     )
 
@@ -99,7 +101,17 @@ class LeaderRole(ReplicaRole):
         self._log = replica.log
         self._ingest = services.ingest
         self._clock = services.clock
-        self.committer = BatchCommitter(self, replica, intake)
+        self.committer = BatchCommitter(
+            self,
+            replica,
+            intake,
+            log=self._log.writer,
+            space=replica.space,
+            ingest=services.ingest,
+            acks=services.acks,
+            clock=services.clock,
+        )
+        self.followers: PartitionFollowerTracker | None = None
         self.synced = self.committer.synced
         self.advanced = self.committer.advanced
         self._timer: trio.CancelScope | None = None  # its deadline completes the batch
@@ -114,19 +126,13 @@ class LeaderRole(ReplicaRole):
         self._sink = self.committer.open_sink()
         self._set_readonly()
         self._direct_path = services.paths.add(
-            replica.stream, replica.metadata.id, self._sink, replica.confirm
+            replica.stream, replica.metadata.id, self.committer, replica.confirm
         )
 
     def _start_replication(self) -> None:
         self._replica.begin_epoch()
         self._replica.skip_purged()
-        self.committer.followers = self._replica.services.replicator.lead(self._replica)
-
-    @property
-    def followers(self) -> PartitionFollowerTracker | None:
-        """The replication state of the followers, or None if the partition has a single replica."""
-        followers: PartitionFollowerTracker | None = self.committer.followers
-        return followers
+        self.followers = self.committer.followers = self._replica.services.replicator.lead(self._replica)
 
     @property
     def ended(self) -> bool:
@@ -278,6 +284,11 @@ class LeaderRole(ReplicaRole):
 
     # -- callbacks of the committer
 
+    def has_enough_in_sync(self) -> bool:
+        """Return whether the ISR is large enough to commit."""
+        metadata = self._replica.metadata
+        return len(metadata.isr) >= metadata.required_isr(self._replica.stream.guarantees)
+
     def delay_batch(self, seconds: float) -> None:
         """Append the current batch after `seconds`, so that more messages can join it."""
         if self._timer is None:
@@ -302,9 +313,9 @@ class LeaderRole(ReplicaRole):
             self._timer = None
             self.committer.complete_batch()
 
-    def refuse_batch(self, problem: PartitionHealthProblem) -> None:
+    def refuse_batch(self, cause: str) -> None:
         """Send negative acks for the batch in the sink."""
-        self._sink.checker.refusal = Reason.UNKNOWN, str(problem)
+        self._sink.checker.refusal = Reason.UNKNOWN, cause
         has_no_ack = self._sink.records.has_no_ack
         self._discard_batch()
         self._replica.send_refusals(self._sink)
@@ -325,7 +336,7 @@ class LeaderRole(ReplicaRole):
         problem = log_problem(
             f"the message cannot be written: {error}", error, PartitionProblemCause.WRITE_FAILED, reads=True
         )
-        self.refuse_batch(problem)
+        self.refuse_batch(str(problem))
         if replica.space is not None:
             replica.space.look()  # another program may just have filled the disk
         if not self.committer.refused_batches:  # log this once, because the disk may be full for a long time

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
@@ -64,6 +64,9 @@ from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, R
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.util.containment import report_failure
 from liftbridge.util.exception_groups import leaves
+
+if TYPE_CHECKING:
+    from liftbridge.native._wire import SinkOwner
 
 
 class ReplicaDependencies(NamedTuple):
@@ -472,7 +475,7 @@ class ReplicaLog(ReplicaLogBase):
 
     # -- receiving messages ------------------------------------------------------------------------------
 
-    def make_sink(self, owner: object) -> PartitionSink:
+    def make_sink(self, owner: SinkOwner) -> PartitionSink:
         """Return a sink that calls `on_messages` of its owner."""
         log = self._log
         settings = self.settings
