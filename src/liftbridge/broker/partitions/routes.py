@@ -7,11 +7,7 @@ leader, or are changing it. `pausing.py` does the waiting. Waits for a leader al
 from __future__ import annotations
 
 import uuid
-from collections.abc import (
-    Callable,
-    Iterable,
-    Mapping,
-)
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 import trio

@@ -22,14 +22,9 @@ from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.publishing.publishers import PublisherRegistry
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.native._wire import (
-    PublishCall,
-    PublishCallKind,
-)
+from liftbridge.native._wire import PublishCall, PublishCallKind
 from liftbridge.net.poller import recheck_deadlines
-from liftbridge.net.rpc import (
-    CallContext,
-)
+from liftbridge.net.rpc import CallContext
 from liftbridge.util.wakeup import Wakeup
 
 # A call that has to end goes on while it gets acks at least this often, but for `MAX_ENDING_SECONDS` at most.

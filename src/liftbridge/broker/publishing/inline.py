@@ -22,14 +22,8 @@ from liftbridge.broker.publishing.supervisor import LaneSupervisor
 from liftbridge.broker.publishing.unary import NO_ACK, UnaryPublishHandler
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.native._wire import (
-    PublishCall,
-    PublishCallKind,
-    PublisherCounter,
-)
-from liftbridge.net.rpc import (
-    InlineUnaryCall,
-)
+from liftbridge.native._wire import PublishCall, PublishCallKind, PublisherCounter
+from liftbridge.net.rpc import InlineUnaryCall
 from liftbridge.proto import api_pb2
 
 _UNARY = PublishCallKind.UNARY_CALL

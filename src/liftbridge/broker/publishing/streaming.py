@@ -20,15 +20,8 @@ from liftbridge.broker.publishing.calls import SHUTTING_DOWN, ClientCalls, Serve
 from liftbridge.broker.publishing.waits import PublishWaiter
 from liftbridge.broker.quotas.publishing import PublishThrottle, charge_of
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.native._wire import (
-    PublishCallKind,
-    QuotaExceeded,
-)
-from liftbridge.net.rpc import (
-    EncodedGrpcMessages,
-    RpcRequest,
-    rpc_error,
-)
+from liftbridge.native._wire import PublishCallKind, QuotaExceeded
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcRequest, rpc_error
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.wakeup import Wakeup
 

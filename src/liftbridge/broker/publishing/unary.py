@@ -33,13 +33,7 @@ from liftbridge.native._wire import (
     QuotaExceeded,
 )
 from liftbridge.net.nats.subscriber import NatsPermissionError
-from liftbridge.net.rpc import (
-    CallContext,
-    EncodedGrpcMessages,
-    RpcFailedError,
-    RpcRequest,
-    rpc_error,
-)
+from liftbridge.net.rpc import CallContext, EncodedGrpcMessages, RpcFailedError, RpcRequest, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.metadata_errors import MetadataError
