@@ -388,9 +388,9 @@ def decode_answer(answer):
 
 @pytest.mark.parametrize(
     ("sent", "reason"),
-    [("GROUP_NOT_FOUND", "GROUP_NOT_FOUND"), ("", "STREAM_NOT_FOUND"), ("OF_A_NEWER_SERVER", "NOT_FOUND")],
+    [("GROUP_NOT_FOUND", "GROUP_NOT_FOUND"), ("", "NOT_FOUND"), ("OF_A_NEWER_SERVER", "NOT_FOUND")],
 )
-def test_text_of_a_refusal_counts_only_without_a_reason(sent, reason):
+def test_text_of_a_refusal_never_decides_its_reason(sent, reason):
     with pytest.raises(MetadataError) as raised:
         decode_answer(MetadataAnswer(code=5, reason=sent, text="No such stream: 'orders'"))
     assert (raised.value.code, raised.value.reason) == ("NOT_FOUND", reason)

@@ -60,7 +60,7 @@ class Cluster:
     def step_aside(self, name, impairment):
         """Register the impairment, and transfer the leaderships that this has left to the broker."""
         self.register(name, impairment)
-        if changes := successors(self.state, name, lambda _: True, self.state.registry.impairment(name)):
+        if changes := successors(self.state, name, self.state.brokers, self.state.registry.impairment(name)):
             self.apply(ChangeLeadersOperation(tuple(changes)))
 
     def needs(self, name):
