@@ -244,11 +244,11 @@ async def test_idle_connections_lose_their_windows_to_a_busy_one(nursery, mock_c
         await load.call(await load.connect(), "PublishAsync", data)
     busy = await load.connect()
     await load.call(busy, "PublishAsync", data)
-    assert busy.send_window < MIB
+    assert busy.writer.window < MIB
     await load.advance(mock_clock, 2)
     assert load.server.budget.extra_window == 0
     await load.call(busy, "PublishAsync", data * 8)
-    assert busy.send_window > 4 * MIB
+    assert busy.writer.window > 4 * MIB
     assert (await busy.call("PublishAsync")).send_window == LIMITS.stream_window
 
 

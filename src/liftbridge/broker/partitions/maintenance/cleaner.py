@@ -45,12 +45,12 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, inf
 from types import MethodType
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
@@ -62,9 +62,6 @@ from liftbridge.log.files import is_disk_full
 from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
 from liftbridge.util.containment import contained, retrying
 from liftbridge.util.wakeup import Wakeup
-
-if TYPE_CHECKING:
-    from liftbridge.broker.partitions.runner import ReplicaRunner
 
 _RUNNING = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
 STEPS_PER_INTERVAL = 100
@@ -103,6 +100,14 @@ class _ScheduledJob:
     def valid(self) -> bool:
         """Whether the job has been neither rescheduled nor cancelled."""
         return self.entry.due is self and not self.entry.discarded
+
+
+class PausedLogs(Protocol):
+    """Opens the logs of paused partitions. Implemented by `ReplicaRunner` in `partitions/runner.py`."""
+
+    def reading_paused(
+        self, partition: PartitionReplica
+    ) -> AbstractAsyncContextManager[PartitionReplica | None]: ...
 
 
 class LogCleaner:
@@ -228,18 +233,18 @@ class LogCleaner:
 
     async def run(
         self,
-        runner: ReplicaRunner,
+        paused: PausedLogs,
         deletions: DeletionCoordinator,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Clean until cancelled or stopped. Then wait for running jobs; compactions stop early.
 
-        `runner` opens the logs of paused partitions, and `deletions` learns of each compaction on a leader.
+        `paused` opens the logs of paused partitions, and `deletions` learns of each compaction on a leader.
         """
         with self._scope:
             async with trio.open_nursery() as nursery:
                 for _ in range(int(self._removers.total_tokens)):
-                    nursery.start_soon(retrying, "retention", partial(self._remove_due, runner))
+                    nursery.start_soon(retrying, "retention", partial(self._remove_due, paused))
                 for _ in range(int(self._compactors.total_tokens)):
                     compact = partial(self._compact_queued, nursery, deletions)
                     nursery.start_soon(retrying, "compaction", compact)
@@ -302,17 +307,17 @@ class LogCleaner:
 
     # -- removal -----------------------------------------------------------------------------------------
 
-    async def _remove_due(self, runner: ReplicaRunner) -> None:
+    async def _remove_due(self, paused: PausedLogs) -> None:
         while True:
             # Let other tasks run: thousands of partitions may be due at once, and most checks never block.
             await trio.lowlevel.checkpoint()
             entry = await self._next_due()
-            await self._attempt("retention", entry, partial(self._remove, entry, runner))
+            await self._attempt("retention", entry, partial(self._remove, entry, paused))
 
-    async def _remove(self, entry: _PartitionCleaningState, runner: ReplicaRunner) -> None:
+    async def _remove(self, entry: _PartitionCleaningState, paused: PausedLogs) -> None:
         partition = entry.partition
         if partition.closed:
-            await self._remove_from_closed(entry, runner)
+            await self._remove_from_closed(entry, paused)
         else:
             await self._remove_from_open(entry)
         if entry.discarded:
@@ -333,14 +338,14 @@ class LogCleaner:
             await self._index_keys(entry)
             partition.replica_log.shrink_buffers()
 
-    async def _remove_from_closed(self, entry: _PartitionCleaningState, runner: ReplicaRunner) -> None:
+    async def _remove_from_closed(self, entry: _PartitionCleaningState, paused: PausedLogs) -> None:
         """Open the log of a paused partition if it is due. Another replica object then replaces this one."""
         if entry.partition.replica_log.removal_due_ns > self._clock():
             return
         await self._wait_current()
         if entry.discarded:
             return
-        async with runner.reading_paused(entry.partition) as opened:
+        async with paused.reading_paused(entry.partition) as opened:
             if opened is not None:
                 await self.remove_now(opened)
 
