@@ -19,14 +19,15 @@ from liftbridge.core.metadata.health import (
     ShutdownPhase,
 )
 
-FENCED = "may_lead may_join_isr gets_replicas coordinates_groups"
-MARKED = "gets_replicas may_control coordinates_groups"
+DOWN = "may_lead may_join_isr gets_replicas coordinates_groups"
+UNFIT = "preferred_for_replicas takes_leaderships"
+MARKED = "gets_replicas preferred_as_voter may_control coordinates_groups"
 IMPAIRED = "takes_leaderships coordinates_groups is_up_to_date"
 # For each state: the observations that lead to it, the other states that they imply, and the lost duties.
 ROWS = {
-    "REMOVED": ({"is_removed": True}, "", FENCED),
+    "REMOVED": ({"is_removed": True}, "", DOWN),
     "REMOVING": ({"is_removing": True}, "", MARKED),
-    "DOWN": ({"is_fenced": True}, "", FENCED),
+    "DOWN": ({"is_down": True}, "", DOWN),
     "LEAVING": (
         {"shutdown": ShutdownPhase.LEAVING},
         "",
@@ -37,9 +38,9 @@ ROWS = {
     "RESIGNED": (
         {"fitness": Fitness.RESIGNED},
         "UNFIT",
-        "takes_leaderships acks_ahead may_control sends_heartbeats",
+        f"{UNFIT} acks_ahead may_control sends_heartbeats",
     ),
-    "HANDING_OVER": ({"fitness": Fitness.HANDING_OVER}, "UNFIT", "takes_leaderships acks_ahead may_control"),
+    "HANDING_OVER": ({"fitness": Fitness.HANDING_OVER}, "UNFIT", f"{UNFIT} acks_ahead may_control"),
     "STUCK": ({"is_stuck": True}, "", "is_ready"),
     "CUT_OFF": ({"is_cut_off": True}, "", "is_up_to_date takes_clients is_ready"),
     "REFUSING": ({"impairment": Impairment.NO_NATS, "can_store": False}, "NO_NATS", f"{IMPAIRED} is_ready"),
@@ -47,7 +48,7 @@ ROWS = {
     "NO_NATS": ({"impairment": Impairment.NO_NATS}, "", IMPAIRED),
     "SLOW_DISK": ({"impairment": Impairment.SLOW_DISK}, "", f"{IMPAIRED} may_control"),
     "SLOW_NETWORK": ({"impairment": Impairment.SLOW_NETWORK}, "", f"{IMPAIRED} may_control"),
-    "UNFIT": ({"fitness": Fitness.UNFIT}, "", "takes_leaderships"),
+    "UNFIT": ({"fitness": Fitness.UNFIT}, "", UNFIT),
 }
 
 
@@ -79,7 +80,7 @@ def test_server_that_cannot_store_is_unready_only_if_another_one_can(impairment)
     assert ServerHealth(impairment=impairment, can_store=False).duties.is_ready is not is_replaced
 
 
-def test_duties_of_a_record_are_those_with_which_earlier_releases_apply_operations():
+def test_duties_of_a_record_are_those_by_which_earlier_releases_decide():
     flags = [(False, True)] * 3
     for state, impairment, drained, removing, unfit in itertools.product(BrokerState, Impairment, *flags):
         identity = "a", uuid.UUID(int=1), 1, (), "", 8, ShutdownKind.CLEAN, 1
@@ -87,6 +88,8 @@ def test_duties_of_a_record_are_those_with_which_earlier_releases_apply_operatio
         assert record.alive == (state in (BrokerState.ACTIVE, BrokerState.DRAINING))
         assert record.duties.may_join_isr == (state is BrokerState.ACTIVE)
         assert record.serves == (state is BrokerState.ACTIVE and not drained and not removing)
+        assert record.duties.preferred_as_voter == (not drained and not removing)
+        assert record.duties.preferred_for_replicas == (not unfit)
 
 
 def test_manual_has_the_same_table():

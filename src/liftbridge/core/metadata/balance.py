@@ -138,7 +138,7 @@ class ReplicaPlanner:
         """Whether a replica can move to another broker without worsening the partition's spread."""
         replicas = self._replicas[index]
         topology = self._topology
-        if new in replicas or new in topology.unfit or index in self._fixed or index in self._paused:
+        if new in replicas or new in topology.avoided or index in self._fixed or index in self._paused:
             return False
         others = [broker for broker in replicas if broker != old]
         return topology.crowding(new, others) <= topology.crowding(old, others)
@@ -277,7 +277,7 @@ class ReplicaPlanner:
     def _leader_steps(self) -> Iterator[Step]:
         """Reorder replica lists until the preferred leaders are spread evenly."""
         leaders = LeaderPlanner(
-            self._replicas, self._stream_of, self._fixed | self._paused, self.open, self._topology.unfit
+            self._replicas, self._stream_of, self._fixed | self._paused, self.open, self._topology.avoided
         )
         return map(self._take, leaders.steps())
 

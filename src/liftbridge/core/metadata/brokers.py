@@ -90,7 +90,7 @@ class RegisteredBroker:
         return ServerHealth(
             is_removed=self.state is BrokerState.REMOVED,
             is_removing=self.removing,
-            is_fenced=self.state is BrokerState.FENCED,
+            is_down=self.state is BrokerState.FENCED,
             is_drained=self.drained,
             shutdown=ShutdownPhase.LEAVING if self.state is BrokerState.DRAINING else ShutdownPhase.RUNNING,
             fitness=Fitness.UNFIT if self.unfit else Fitness.FIT,
@@ -109,7 +109,7 @@ class RegisteredBroker:
 
     @property
     def alive(self) -> bool:
-        """Whether the broker is unfenced, so that it may be in an ISR and lead if necessary."""
+        """Whether the broker is neither down nor removed, so it may be in an ISR and lead if necessary."""
         return self.duties.may_lead
 
 

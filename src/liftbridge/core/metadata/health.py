@@ -64,6 +64,8 @@ class Duties(NamedTuple):
         may_lead: it can be elected, if only for lack of a better replica, and it can stay in sync.
         may_join_isr: leaders add its replicas to the ISR when they have caught up.
         gets_replicas: new and moved replicas can be placed on it.
+        preferred_for_replicas: it is not passed over in favour of other servers that can get replicas.
+        preferred_as_voter: it is not asked to leave its vote in Raft to a learner while it is running.
         takes_leaderships: leaderships are transferred to it. Its heartbeats tell the controller if not.
         acks_ahead: it acks messages with the policy LEADER before they are committed.
         may_control: it keeps the role of the controller, instead of passing it on.
@@ -77,6 +79,8 @@ class Duties(NamedTuple):
     may_lead: bool = True
     may_join_isr: bool = True
     gets_replicas: bool = True
+    preferred_for_replicas: bool = True
+    preferred_as_voter: bool = True
     takes_leaderships: bool = True
     acks_ahead: bool = True
     may_control: bool = True
@@ -132,7 +136,7 @@ class ServerHealth:
 
     is_removed: bool = False
     is_removing: bool = False
-    is_fenced: bool = False
+    is_down: bool = False
     is_drained: bool = False
     shutdown: ShutdownPhase = ShutdownPhase.RUNNING
     fitness: Fitness = Fitness.FIT
@@ -164,15 +168,15 @@ class Row(NamedTuple):
     duties: Duties
 
 
-_FENCED = Duties(may_lead=False, may_join_isr=False, gets_replicas=False, coordinates_groups=False)
-_MARKED = Duties(gets_replicas=False, may_control=False, coordinates_groups=False)
+_DOWN = Duties(may_lead=False, may_join_isr=False, gets_replicas=False, coordinates_groups=False)
+_MARKED = Duties(gets_replicas=False, preferred_as_voter=False, may_control=False, coordinates_groups=False)
 _GIVING_UP = Duties(takes_leaderships=False, acks_ahead=False)
 _IMPAIRED = Duties(takes_leaderships=False, may_control=False, coordinates_groups=False, is_up_to_date=False)
 
 TABLE: Mapping[HealthState, Row] = {
-    HealthState.REMOVED: Row(lambda server: server.is_removed, _FENCED),
+    HealthState.REMOVED: Row(lambda server: server.is_removed, _DOWN),
     HealthState.REMOVING: Row(lambda server: server.is_removing, _MARKED),
-    HealthState.DOWN: Row(lambda server: server.is_fenced, _FENCED),
+    HealthState.DOWN: Row(lambda server: server.is_down, _DOWN),
     HealthState.LEAVING: Row(
         lambda server: server.shutdown is ShutdownPhase.LEAVING,
         _GIVING_UP._replace(may_join_isr=False, gets_replicas=False),
@@ -205,7 +209,10 @@ TABLE: Mapping[HealthState, Row] = {
     ),
     HealthState.SLOW_DISK: Row(lambda server: server.impairment is Impairment.SLOW_DISK, _IMPAIRED),
     HealthState.SLOW_NETWORK: Row(lambda server: server.impairment is Impairment.SLOW_NETWORK, _IMPAIRED),
-    HealthState.UNFIT: Row(lambda server: server.fitness is not Fitness.FIT, Duties(takes_leaderships=False)),
+    HealthState.UNFIT: Row(
+        lambda server: server.fitness is not Fitness.FIT,
+        Duties(preferred_for_replicas=False, takes_leaderships=False),
+    ),
 }
 
 

@@ -67,7 +67,7 @@ def place(
             replicas += (min(suitable(replicas), key=hosted.__getitem__),)
         leader = min(
             replicas,
-            key=lambda each: (each in topology.unfit, led_in_stream[each], led[each], hosted[each], each),
+            key=lambda each: (each in topology.avoided, led_in_stream[each], led[each], hosted[each], each),
         )
         for broker in replicas:
             hosted[broker] += 1

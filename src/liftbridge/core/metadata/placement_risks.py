@@ -155,7 +155,9 @@ def _exposed(
 
 def _remedies(kind: str, members: Iterable[RegisteredBroker]) -> dict[str, str]:
     rebalance = "run `liftbridge cluster rebalance`"
-    closed = ", ".join(sorted(each.id for each in members if each.unfit or not each.serves))
+    closed = ", ".join(
+        sorted(each.id for each in members if not (each.serves and each.duties.preferred_for_replicas))
+    )
     return {
         f"{kind}_shared": rebalance + (f", which cannot move replicas to {closed} now" if closed else ""),
         f"few_{kind}s": f"lower minIsr, or add another {kind} and {rebalance}",

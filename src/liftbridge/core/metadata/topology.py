@@ -5,13 +5,13 @@ and a broker whose machine is unknown has a machine to itself.
 
 A new replica goes to the broker that comes first by these criteria (`Topology.best`):
 
-1. It is fit.
+1. It is neither unfit nor unreachable.
 2. Its zone has the fewest of the partition's other replicas.
 3. Its machine has the fewest of them.
 4. It has the least load.
 
 None of them is a condition, so too few zones never prevent a placement. If all brokers are apart, or all are
-together, only fitness and load decide.
+together, only the first and the last decide.
 
 Invariant: the topology affects only which operations are proposed, never how they are applied.
 """
@@ -55,7 +55,11 @@ class FailureDomains:
 
 
 class Topology:
-    """The zones, machines and fitness of the brokers. Those that are `unreachable` count as unfit."""
+    """The zones and machines of the brokers.
+
+    Attributes:
+        avoided: the brokers that get a replica only for lack of others: unfit and `unreachable` ones.
+    """
 
     def __init__(self, brokers: Iterable[RegisteredBroker] = (), unreachable: Iterable[str] = ()) -> None:
         members = [each for each in brokers if each.state is not BrokerState.REMOVED]
@@ -63,7 +67,8 @@ class Topology:
         zones = {each.id: each.zone or f"machine {machines[each.id]}" for each in members}
         self.zones = FailureDomains(zones)
         self.machines = FailureDomains(machines)
-        self.unfit = {each.id for each in members if each.unfit}.union(unreachable)
+        self.avoided = {each.id for each in members if not each.duties.preferred_for_replicas}
+        self.avoided.update(unreachable)
         self._levels = [level for level in (self.zones, self.machines) if level.matters]
 
     def crowding(self, broker: str, others: Collection[str]) -> list[int]:
@@ -73,7 +78,7 @@ class Topology:
     def suitable(self, candidates: Iterable[str], others: Collection[str]) -> list[str]:
         """Return the candidates that are best apart from their load, sorted by id."""
         ranks = {
-            each: (each in self.unfit, self.crowding(each, others)) for each in {*candidates} - {*others}
+            each: (each in self.avoided, self.crowding(each, others)) for each in {*candidates} - {*others}
         }
         lowest = min(ranks.values(), default=None)
         return sorted(each for each, rank in ranks.items() if rank == lowest)
@@ -94,7 +99,7 @@ class Topology:
             crowded, key=lambda each: (self.crowding(each, replicas), load(each)), reverse=True
         ):
             others = [each for each in replicas if each != old]
-            new = self.best((each for each in candidates if each not in self.unfit), others, load)
+            new = self.best((each for each in candidates if each not in self.avoided), others, load)
             if new and self.crowding(new, others) < self.crowding(old, others):
                 return old, new
         return None

@@ -55,7 +55,7 @@ class RaftMembershipManager:
             while True:
                 await consensus.wait_until(lambda: consensus.leads)
                 seen = consensus.applied
-                await self._resign_if_marked()
+                await self._pass_on_if_retiring()
                 while await self._change_one():
                     pass
                 await trio.sleep(CATCH_UP_POLL_INTERVAL)
@@ -63,11 +63,12 @@ class RaftMembershipManager:
                     with trio.move_on_at(next_check(MEMBERSHIP_POLL_INTERVAL)):
                         await consensus.wait_applied(seen + 1)
 
-    async def _resign_if_marked(self) -> None:
-        """Transfer the leadership if this broker is being drained or removed."""
+    async def _pass_on_if_retiring(self) -> None:
+        """Pass on the role of the controller if this broker should give up its vote."""
         brokers = self._state.brokers.values()
         own = self._consensus.core.node_id
-        if self._consensus.leads and any(broker.marked and broker.node_id == own for broker in brokers):
+        is_retiring = any(each.node_id == own and not each.duties.preferred_as_voter for each in brokers)
+        if self._consensus.leads and is_retiring:
             await self._consensus.transfer_leadership(
                 controller_candidates(broker for broker in brokers if broker.serves)
             )

@@ -97,8 +97,8 @@ class _Voters:
         active_count: how many are active, including the leader.
         names: their broker ids.
         followers: the voters other than the leader.
-        dead: the followers that are fenced.
-        marked: the voters that an operator is draining or removing.
+        down: the followers that are down.
+        retiring: the voters that should leave their vote to a learner (`Duties.preferred_as_voter`).
         crowding: how close each node is to the voters (`Topology.crowding`).
         candidates: the learners that are alive, the best new voter first.
     """
@@ -118,14 +118,14 @@ class _Voters:
         self.names = [brokers[node].id for node in registered]
         self.followers = sorted(members.voters - {leader})
         self.active_count = 1 + sum(brokers[node].state is BrokerState.ACTIVE for node in self.followers)
-        self.dead = [node for node in self.followers if not brokers[node].alive]
-        self.marked = {node for node in registered if brokers[node].marked}
-        self.is_leader_marked = leader in brokers and brokers[leader].marked
+        self.down = [node for node in self.followers if not brokers[node].alive]
+        self.retiring = {node for node in registered if not brokers[node].duties.preferred_as_voter}
+        self.is_leader_retiring = leader in brokers and not brokers[leader].duties.preferred_as_voter
         self.has_learners = bool(members.learners)
         self.crowding = {node: self.topology.crowding(each.id, self.names) for node, each in brokers.items()}
         self.candidates = sorted(
             (node for node in members.learners & brokers.keys() if brokers[node].alive),
-            key=lambda node: (brokers[node].marked, self.crowding[node], node),
+            key=lambda node: (not brokers[node].duties.preferred_as_voter, self.crowding[node], node),
         )
 
 
@@ -144,23 +144,25 @@ def _additional_voters(voters: _Voters) -> list[NodeId]:
     return voters.candidates if len(voters.candidates) >= needed and voters.count < voters.limit else []
 
 
-def _replacements_for_marked_voters(voters: _Voters) -> list[NodeId]:
-    return [node for node in voters.candidates if not voters.brokers[node].marked] if voters.marked else []
+def _replacements_for_retiring_voters(voters: _Voters) -> list[NodeId]:
+    if not voters.retiring:
+        return []
+    return [node for node in voters.candidates if voters.brokers[node].duties.preferred_as_voter]
 
 
-def _dead_voters_in_the_way(voters: _Voters) -> list[NodeId]:
-    """Return the dead voters, if a learner needs their place or the voters that stay would lack a
+def _down_voters_in_the_way(voters: _Voters) -> list[NodeId]:
+    """Return the voters that are down, if a learner needs their place or those that stay would lack a
     majority."""
     # A stopping broker still answers for a moment after it is fenced, so Raft would accept a demotion
     # that depends on it. Only that broker could then restore the majority, and not the demoted one.
     if 2 * voters.active_count <= voters.count:
         return []
-    leaving = voters.marked
+    retiring = voters.retiring
     if voters.count == 3:  # a drained broker may keep running, and a single voter would tolerate no failure
-        leaving = {node for node in leaving if voters.brokers[node].removing}
+        retiring = {node for node in retiring if voters.brokers[node].removing}
     needs_place = voters.candidates and voters.count == voters.limit
-    loses_majority = 2 * len(leaving.union(voters.dead)) > voters.count
-    return voters.dead if needs_place or loses_majority else []
+    loses_majority = 2 * len(retiring.union(voters.down)) > voters.count
+    return voters.down if needs_place or loses_majority else []
 
 
 def _better_placed_learner(voters: _Voters) -> list[NodeId]:
@@ -172,9 +174,9 @@ def _better_placed_learner(voters: _Voters) -> list[NodeId]:
     return [serving[move[1]]] if move else []
 
 
-def _dead_or_marked_voters(voters: _Voters) -> list[NodeId]:
-    return voters.dead + [
-        node for node in voters.followers if node in voters.marked and node not in voters.dead
+def _down_or_retiring_voters(voters: _Voters) -> list[NodeId]:
+    return voters.down + [
+        node for node in voters.followers if node in voters.retiring and node not in voters.down
     ]
 
 
@@ -183,7 +185,7 @@ def _surplus_healthy_voters(voters: _Voters) -> list[NodeId]:
 
     That is the case if the leader is about to leave, or if there is room for a learner that is inactive now.
     """
-    if voters.is_leader_marked or (voters.has_learners and voters.count <= voters.limit):
+    if voters.is_leader_retiring or (voters.has_learners and voters.count <= voters.limit):
         return []
     return sorted(voters.followers, key=lambda node: (voters.crowding[node], node), reverse=True)
 
@@ -193,14 +195,14 @@ _Rules: TypeAlias = Sequence[tuple[Callable[[_Voters], list[NodeId]], type[Membe
 # The rules for an odd count within the limit. Each makes the count even, so that a correction follows.
 _IMPROVEMENTS: _Rules = (
     (_additional_voters, PromoteLearnerAction),
-    (_replacements_for_marked_voters, PromoteLearnerAction),
-    (_dead_voters_in_the_way, DemoteVoterAction),
+    (_replacements_for_retiring_voters, PromoteLearnerAction),
+    (_down_voters_in_the_way, DemoteVoterAction),
     (_better_placed_learner, PromoteLearnerAction),
 )
 # The rules for a count that is even or above the limit.
 _CORRECTIONS: _Rules = (
     (_additional_voters, PromoteLearnerAction),
-    (_dead_or_marked_voters, DemoteVoterAction),
+    (_down_or_retiring_voters, DemoteVoterAction),
     (_surplus_healthy_voters, DemoteVoterAction),
 )
 
