@@ -68,17 +68,14 @@ class Log(LogBase):
         "__weakref__",
         "_has_closed",
         "_holes",
-        "_maintenance_lock",
-        "compaction",
+        "_maintenance",
+        "_removed",
         "copies",
-        "erasure",
         "key_index",
         "reader",
-        "repair",
         "retention",
         "scanned_bytes",
         "truncated_bytes",
-        "truncation",
     )
 
     _state: LogState
@@ -92,15 +89,49 @@ class Log(LogBase):
         writer = self.writer
         holes = self._holes = LogHoles(state, recovered)
         reader = self.reader = LogReader(state, writer)
-        lock = self._maintenance_lock = MaintenanceLock(state)
-        removed = RemovedSegments(state, writer)
-        key_index = self.key_index = LogKeyIndex(state, writer, lock)
-        copies = self.copies = SetAsideCopies(state, lock, tuple(filter(is_set_aside, recovered.names)))
+        lock = self._maintenance = MaintenanceLock(state)
+        removed = self._removed = RemovedSegments(state, writer)
+        self.key_index = LogKeyIndex(state, writer, lock)
+        self.copies = SetAsideCopies(state, lock, tuple(filter(is_set_aside, recovered.names)))
         self.retention = LogRetention(state, writer, reader, holes, lock, removed)
-        self.truncation = LogTruncator(state, writer, holes, lock, removed, key_index, copies)
-        self.compaction = LogCompactor(state, writer, reader, lock)
-        self.erasure = LogEraser(state, writer, reader, lock, removed, key_index, copies, self.compaction)
-        self.repair = LogRepairer(state, writer, reader, holes, lock, key_index, copies)
+
+    # These four components have no state. They are created for each use, so that idle logs need less memory.
+
+    @property
+    def truncation(self) -> LogTruncator:
+        return LogTruncator(
+            self._state,
+            self.writer,
+            self._holes,
+            self._maintenance,
+            self._removed,
+            self.key_index,
+            self.copies,
+        )
+
+    @property
+    def compaction(self) -> LogCompactor:
+        return LogCompactor(self._state, self.writer, self.reader, self._maintenance)
+
+    @property
+    def erasure(self) -> LogEraser:
+        state, writer, reader = self._state, self.writer, self.reader
+        return LogEraser(
+            state,
+            writer,
+            reader,
+            self._maintenance,
+            self._removed,
+            self.key_index,
+            self.copies,
+            self.compaction,
+        )
+
+    @property
+    def repair(self) -> LogRepairer:
+        return LogRepairer(
+            self._state, self.writer, self.reader, self._holes, self._maintenance, self.key_index, self.copies
+        )
 
     @classmethod
     def open(
@@ -214,7 +245,7 @@ class Log(LogBase):
         saved = decode_producers(state, content)
         if saved is None or saved.end < removed_end:
             return None
-        with self._maintenance_lock.preempting_compaction():
+        with self._maintenance.preempting_compaction():
             with state.lock:
                 state.check_usable()
                 self.writer.open_active()
