@@ -120,7 +120,6 @@ async def test_embedded_server_passes_messages_and_stops_with_its_owner(
 ) -> None:
     nats = make(tmp_path / "run", port=free_port())  # no other test takes it when it is released
     url = await nursery.start(nats.run)
-    assert url == nats.client_url
     async with open_client(url) as client:
         info = await client.connect()
         assert "jetstream" not in info
@@ -171,7 +170,6 @@ async def test_dead_embedded_server_is_restarted_on_the_same_port(
         await until_async(lambda: accepts(url))
         async with open_client(url) as client:
             await client.connect()
-    assert nats.client_url == url
     deaths = [record for record in caplog.records if "was killed by SIGKILL" in record.getMessage()]
     assert len(deaths) == 2 and all(record.levelno == logging.ERROR for record in deaths)
     assert [re.findall(r"[\d.]+ s$", record.getMessage()) for record in deaths] == [["0.1 s"], ["0.2 s"]]

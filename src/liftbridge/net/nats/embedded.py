@@ -175,19 +175,12 @@ class EmbeddedNats:
         self._tail: deque[str] = deque(maxlen=_TAIL_LINES)
 
     @property
-    def client_url(self) -> str:
-        """The URL of the server for clients on this machine. Raises RuntimeError until it is ready."""
-        if self._client_url is None:
-            raise RuntimeError("the embedded NATS server is not ready yet")
-        return self._client_url
-
-    @property
     def pid(self) -> int | None:
         """The process id of the running NATS server, None while there is none."""
         return None if self._child is None else self._child.process.pid
 
     async def run(self, *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the server until cancelled. `task_status` gets `client_url` when the server accepts clients.
+        """Run the server until cancelled. Once it is ready, `task_status` gets its URL for local clients.
 
         If the server dies later, it is restarted forever, with exponential backoff. Raises EmbeddedNatsError
         if the first start fails.
