@@ -26,7 +26,7 @@ in any release. The other modules are private:
 - `_tracing`: OpenTelemetry spans.
 - `_connections`: the path of every call. `routing` chooses a server and retries, `pool` keeps the
   connections, `connection` and `call` speak gRPC over HTTP/2, and `transport` owns the socket.
-- `_util`: background tasks, wakeups and argument checks.
+- `_util`: background tasks and argument checks.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The only module that matches the texts of errors, for peers that know no reasons.
 
-The original Go server and releases up to 0.3.0 send only a code and a text. So does release 0.4.0 in its
-answers to other servers. The functions here recover the reason or a detail from such a text.
+The original Go server and releases up to 0.3.0 send only a code and a text. The functions here recover the
+reason or a detail from such a text.
 
 Invariants:
 - A text is read only if the reason or the detail is missing.
