@@ -27,7 +27,7 @@ UNGUARDED = {
         "broker/partitions/runner.py": ["self._run_replica"],
         "broker/peers/control.py": ["self._answer_one"],
         "broker/replication/service.py": ["self.repairer.run", "self.replicator.run"],
-        "net/nats/connection.py": ["link.run"],
+        "net/nats/link.py": ["link.run"],
         "net/poller.py": ["poller.serve"],
         "net/rpc/connection.py": ["self._run_call"],
         "net/rpc/server.py": ["partial(accept, handler_nursery=connections)"],

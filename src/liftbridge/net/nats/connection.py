@@ -28,7 +28,6 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from liftbridge.native._wire import NatsParser
 from liftbridge.net.nats.dialer import NatsDialer
 from liftbridge.net.nats.link import FLUSH_TIMED_OUT, MIN_VERSION, LinkSet, NatsLink
 from liftbridge.net.nats.migration import LinkMigrator
@@ -37,6 +36,7 @@ from liftbridge.net.nats.payload_limit import DEFAULT_MAX_PAYLOAD, PayloadLimit
 from liftbridge.net.nats.probes import LeafNodes, anybody_may_publish, find_leaf_nodes
 from liftbridge.net.nats.refused_publishes import RefusedPublishes
 from liftbridge.net.nats.subscriber import NatsSubscriber
+from liftbridge.net.nats.subscriptions import SubscriptionTable
 from liftbridge.net.nats.transport import EstablishedConnection, NatsConnectError, NatsCredentials
 from liftbridge.net.sockets import ReadCycle, SendBuffer, wait_sent
 from liftbridge.util.backoff import ExponentialBackoff
@@ -112,13 +112,14 @@ class NatsConnection:
         self.purpose = purpose
         self._log = logging.getLogger(f"liftbridge.nats.{purpose}")
         self.dialer = NatsDialer(servers, f"{name}.{purpose}", credentials, read_cycle, echo=echo)
-        self.links = LinkSet()
-        self.subscriptions = NatsSubscriber(self.links, self._log)
-        self.migrator = LinkMigrator(self, self._log)
-        self.refused_publishes = RefusedPublishes(self._log)
         self.writer = SendBuffer(read_cycle)
         self.writer.limit = MAX_PENDING
-        self.payload_limit = PayloadLimit(self.writer, self.links, self.dialer, self._log)
+        table = SubscriptionTable(self._log)
+        self.links = LinkSet(self, self.writer, table, self._log, ping_interval)
+        self.subscriptions = NatsSubscriber(self.links, table, self._log)
+        self.migrator = LinkMigrator(self.dialer, self.links, self.subscriptions, self._new_inbox, self._log)
+        self.refused_publishes = RefusedPublishes(self._log)
+        self.payload_limit = PayloadLimit(self.links, self.dialer, self._log)
         self.outage = OutageLogger()
 
         self.pace = pace
@@ -126,7 +127,6 @@ class NatsConnection:
         self.on_interrupted: Callable[[int, bool], None] | None = None
         self.inboxes = "_INBOX"
         self.warns_if_outdated = False
-        self._ping_interval = ping_interval
 
         self.connected = False  # whether there is a current link
         self.last_error = ""
@@ -166,7 +166,7 @@ class NatsConnection:
     @property
     def server_name(self) -> str:
         """The name of the connected NATS server; "" without a connection."""
-        return "" if self.links.current is None else str(self.links.current.info.get("server_name", ""))
+        return "" if self.links.current is None else self.links.current.server_name
 
     @property
     def cluster_name(self) -> str:
@@ -189,12 +189,14 @@ class NatsConnection:
 
     async def find_leaf_nodes(self) -> LeafNodes | None:
         """Ask NATS whether it has leaf nodes. Returns None if it is unreachable."""
-        if self.links.current is None:
+        if (link := self.links.current) is None:
             return None
-        inbox = f"{self.inboxes}.{secrets.token_hex(11)}"
         return await find_leaf_nodes(
-            self.links.current.opened, self.dialer.name, self.dialer.credentials, inbox
+            link.opened, self.dialer.name, self.dialer.credentials, self._new_inbox()
         )
+
+    def _new_inbox(self) -> str:
+        return f"{self.inboxes}.{secrets.token_hex(11)}"
 
     @property
     def max_payload(self) -> int:
@@ -321,7 +323,10 @@ class NatsConnection:
 
     async def _use(self, tasks: trio.Nursery, opened: EstablishedConnection) -> None:
         """Run a new link, and any links that replace it through migration, until the connection is lost."""
-        link: NatsLink | None = self.use_only_link(tasks, opened)
+        first = self.links.start_current(tasks, opened)
+        if self.ready:  # otherwise `_end_outage` logs it
+            self._log_connected(first)
+        link: NatsLink | None = first
         while link is not None:
             async with trio.open_nursery() as beside:
                 beside.start_soon(self._retry_subscriptions, link)
@@ -344,29 +349,10 @@ class NatsConnection:
     def _log_connected(self, link: NatsLink) -> None:
         self._log.info("connected to NATS %s at %s", link.info.get("version", "?"), link.opened.address)
 
-    # -- new links, which `LinkMigrator` adds too
+    # -- what the links report (`LinkObserver`) ----------------------------------------------------------
 
-    def use_only_link(self, tasks: trio.Nursery, opened: EstablishedConnection) -> NatsLink:
-        """Begin to use a link while there is no other one."""
-        opened.stream.replace_output(self.writer)
-        link = self.start_link(tasks, opened, self.links.parser)
-        for subscription in self.subscriptions.table.active:
-            link.ping(subscription)
-        self.adopt(link)
-        if self.ready:
-            self._log_connected(link)
-        return link
-
-    def start_link(self, tasks: trio.Nursery, opened: EstablishedConnection, parser: NatsParser) -> NatsLink:
-        """Create a link, and start its task."""
-        link = NatsLink(self, opened, parser, self.subscriptions.table, self._log, self._ping_interval)
-        self.links.all.append(link)
-        tasks.start_soon(link.run)
-        return link
-
-    def adopt(self, link: NatsLink) -> None:
-        """Make `link` the current link."""
-        self.links.make_current(link)
+    def on_current(self, link: NatsLink) -> None:
+        """Handle that a link has become the current one."""
         self.connected = True
         self.on_info(link)
         if link.is_outdated and self.warns_if_outdated and link.info["version"] != self._outdated_version:
@@ -375,8 +361,6 @@ class NatsConnection:
         self._report_deferred_loss()
         self.last_error = ""
         self._up.wake()
-
-    # -- callbacks of links
 
     def on_info(self, link: NatsLink) -> None:
         """Handle an INFO line, which has the NATS server's payload limit and the other members of

@@ -22,7 +22,7 @@ import re
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import trio
 
@@ -32,9 +32,6 @@ from liftbridge.net.nats.transport import EstablishedConnection
 from liftbridge.net.sockets import SendBuffer
 from liftbridge.util.containment import report_failure
 
-if TYPE_CHECKING:
-    from liftbridge.net.nats.connection import NatsConnection
-
 FLUSH_TIMEOUT = 10.0  # seconds without any data from the NATS server
 FLUSH_TIMED_OUT = f"NATS has been silent for {FLUSH_TIMEOUT:.0f} s"
 # How many unanswered PINGs trigger a migration, and how many close the link.
@@ -42,6 +39,18 @@ SILENT_PINGS = 2
 LOST_PINGS = 30
 # Any client can crash an older server that requires no login (GHSA-q59r-vq66-pxc2). See also pyproject.toml.
 MIN_VERSION = (2, 14, 3)
+
+
+class LinkObserver(Protocol):
+    """What links report to. `NatsConnection` in connection.py implements and documents it."""
+
+    pace: Callable[[int], Awaitable[None] | None] | None
+
+    def on_current(self, link: NatsLink) -> None: ...
+    def on_info(self, link: NatsLink) -> None: ...
+    def on_error(self, link: NatsLink, text: str) -> None: ...
+    def on_silence_over(self, link: NatsLink) -> None: ...
+    def on_end(self, link: NatsLink) -> None: ...
 
 
 class NatsLink:
@@ -61,7 +70,7 @@ class NatsLink:
 
     def __init__(
         self,
-        owner: NatsConnection,
+        observer: LinkObserver,
         opened: EstablishedConnection,
         parser: NatsParser,
         subscriptions: SubscriptionTable,
@@ -80,7 +89,7 @@ class NatsLink:
         self.displacements = 0
         self.pings: deque[PendingPing] = deque()  # outstanding PINGs, oldest first
         self.requested: set[int] = set()
-        self._owner = owner
+        self._observer = observer
         self._subscriptions = subscriptions
         self._log = log
         self._ping_interval = ping_interval
@@ -102,6 +111,10 @@ class NatsLink:
     def info(self) -> dict[str, Any]:
         """The fields of the NATS server's INFO lines."""
         return self.opened.server_info
+
+    @property
+    def server_name(self) -> str:
+        return str(self.info.get("server_name", ""))
 
     @property
     def stops(self) -> bool:
@@ -175,7 +188,7 @@ class NatsLink:
                 ping.lost = True
                 ping.answered.set()
             self.pings.clear()
-            self._owner.on_end(self)
+            self._observer.on_end(self)
             self.leaving.set()
             self.over.set()
 
@@ -210,11 +223,11 @@ class NatsLink:
         was_silent = self._unanswered >= SILENT_PINGS
         self._unanswered = 0
         if was_silent:
-            self._owner.on_silence_over(self)
+            self._observer.on_silence_over(self)
         before = self.parser.messages
         self._parse()
-        if self._owner.pace is not None:
-            self._pause = self._owner.pace(self.parser.messages - before)
+        if self._observer.pace is not None:
+            self._pause = self._observer.pace(self.parser.messages - before)
         return self._pause is None
 
     def _parse(self) -> None:
@@ -231,13 +244,13 @@ class NatsLink:
             if self.pings:
                 self._on_pong(self.pings.popleft())
         elif verb == b"-ERR":
-            self._owner.on_error(self, line[4:].decode("utf-8", "replace").strip().strip("'"))
+            self._observer.on_error(self, line[4:].decode("utf-8", "replace").strip().strip("'"))
         elif verb == b"INFO":
             with contextlib.suppress(ValueError, RecursionError):
                 info = json.loads(line[4:])
                 if isinstance(info, dict):
                     self.info.update(info)
-                    self._owner.on_info(self)
+                    self._observer.on_info(self)
                     if self.stops:
                         self.leaving.set()
         elif verb[:3] != b"+OK":
@@ -280,21 +293,34 @@ class NatsLink:
 
 
 class LinkSet:
-    """The links of one connection.
+    """Starts the links of one connection, and knows which of them are open.
 
     Attributes:
+        writer: the connection's send buffer.
         current: the link on which the connection writes, or None while it is disconnected.
         all: `current` and, during a migration, the other link.
         parser: belongs to `current`, or to the next link while disconnected.
         migrated_at: when messages last arrived on two links.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        observer: LinkObserver,
+        writer: SendBuffer,
+        subscriptions: SubscriptionTable,
+        log: logging.Logger,
+        ping_interval: float,
+    ) -> None:
+        self.writer = writer
         self.current: NatsLink | None = None
         self.all: list[NatsLink] = []
         self.parser = NatsParser()
         self.migrated_at = -math.inf
         self._received = 0  # messages counted by the parsers of closed links
+        self._observer = observer
+        self._subscriptions = subscriptions
+        self._log = log
+        self._ping_interval = ping_interval
 
     @property
     def is_migrating(self) -> bool:
@@ -311,9 +337,26 @@ class LinkSet:
         others = [link.parser.messages for link in self.all if link.parser is not self.parser]
         return self._received + self.parser.messages + sum(others)
 
+    def start(self, tasks: trio.Nursery, opened: EstablishedConnection, parser: NatsParser) -> NatsLink:
+        """Create a link, and start its task."""
+        link = NatsLink(self._observer, opened, parser, self._subscriptions, self._log, self._ping_interval)
+        self.all.append(link)
+        tasks.start_soon(link.run)
+        return link
+
+    def start_current(self, tasks: trio.Nursery, opened: EstablishedConnection) -> NatsLink:
+        """Start a link while there is no other one, and give it the send buffer and all subscriptions."""
+        opened.stream.replace_output(self.writer)
+        link = self.start(tasks, opened, self.parser)
+        for subscription in self._subscriptions.active:
+            link.ping(subscription)
+        self.make_current(link)
+        return link
+
     def make_current(self, link: NatsLink) -> None:
         self.current = link
         self.parser = link.parser
+        self._observer.on_current(link)
 
     def remove(self, link: NatsLink) -> None:
         """Forget a link that has closed."""

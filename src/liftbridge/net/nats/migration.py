@@ -21,21 +21,18 @@ Tests: tests/net/nats/test_nats_move.py.
 from __future__ import annotations
 
 import logging
-import secrets
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 import trio
 
 from liftbridge.native._wire import MessageCollectingSink, NatsParser
-from liftbridge.net.nats.link import NatsLink
+from liftbridge.net.nats.dialer import NatsDialer
+from liftbridge.net.nats.link import LinkSet, NatsLink
 from liftbridge.net.nats.probes import identify
+from liftbridge.net.nats.subscriber import NatsSubscriber
 from liftbridge.net.nats.transport import EstablishedConnection, NatsConnectError
 from liftbridge.net.sockets import SendBuffer
 from liftbridge.util.backoff import ExponentialBackoff
-
-if TYPE_CHECKING:
-    from liftbridge.net.nats.connection import NatsConnection
 
 # The timeout for a message from the old NATS server to reach the new one.
 ROUTING_TIMEOUT = 2.0
@@ -51,6 +48,9 @@ PROPAGATION_DELAY = 0.1
 class LinkMigrator:
     """Carries out the migrations of one connection.
 
+    Arguments:
+        new_inbox: returns an unused subject, for the probe messages.
+
     Attributes:
         may_move: returns whether a migration that is not necessary may begin now.
         on_migrating: called before messages begin to arrive on two links.
@@ -59,14 +59,21 @@ class LinkMigrator:
     In a server, `StandbyCoordinator` in `broker/partitions/leadership` sets both callbacks.
     """
 
-    def __init__(self, connection: NatsConnection, log: logging.Logger) -> None:
+    def __init__(
+        self,
+        dialer: NatsDialer,
+        links: LinkSet,
+        subscriber: NatsSubscriber,
+        new_inbox: Callable[[], str],
+        log: logging.Logger,
+    ) -> None:
         self.may_move: Callable[[], bool] = lambda: True
         self.on_migrating: Callable[[], None] | None = None
         self.moves = 0
-        self._connection = connection
-        self._dialer = connection.dialer
-        self._links = connection.links
-        self._subscriber = connection.subscriptions
+        self._dialer = dialer
+        self._links = links
+        self._subscriber = subscriber
+        self._new_inbox = new_inbox
         self._log = log
         self._switching: trio.Event | None = None  # exists while the send buffer changes links
         self._has_logged_no_route = False
@@ -132,8 +139,8 @@ class LinkMigrator:
             old.error = old.error or "NATS does not respond"
             old.close()
             await old.over.wait()
-            new = self._connection.use_only_link(tasks, opened)
-        elif not await self._migrate(old, new := self._connection.start_link(tasks, opened, NatsParser())):
+            new = self._links.start_current(tasks, opened)
+        elif not await self._migrate(old, new := self._links.start(tasks, opened, NatsParser())):
             await self._close_drained(new)
             return None
         self.moves += 1
@@ -158,7 +165,7 @@ class LinkMigrator:
             if await self._switch(old, new):
                 await self._request_all(new)
                 if new.is_open:
-                    self._connection.adopt(new)
+                    self._links.make_current(new)
                     return True
             return False
         finally:
@@ -172,7 +179,7 @@ class LinkMigrator:
         Returns False if the old link still works, and a migration is impossible or not permitted now.
         """
         arrival = _RoutingProbeReceiver()
-        subject = f"{self._connection.inboxes}.{secrets.token_hex(11)}"
+        subject = self._new_inbox()
         probe_subscription = self._subscriber.table.add(subject, "", arrival.sink, lambda _: None)
 
         async def probe_arrives() -> bool:
@@ -192,7 +199,7 @@ class LinkMigrator:
             if not old.stops:
                 new.parser.attach(probe_subscription.sid, probe_subscription.sink)
                 new.ping(probe_subscription)
-                is_routed = self._check_route(new, is_routed=await probe_arrives())
+                is_routed = self._check_route(old, new, is_routed=await probe_arrives())
                 if not (is_routed and self.may_move()):
                     return False
                 # The next probe proves something only if its subscription is requested after all others.
@@ -209,13 +216,13 @@ class LinkMigrator:
         finally:
             self._subscriber.unsubscribe(probe_subscription.sid)
 
-    def _check_route(self, new: NatsLink, *, is_routed: bool) -> bool:
+    def _check_route(self, old: NatsLink, new: NatsLink, *, is_routed: bool) -> bool:
         if not (is_routed or self._has_logged_no_route):
             text = (
                 "not switching to the NATS server at %s, because it gets no messages from %s; "
                 "check its routes"
             )
-            self._log.warning(text, new.opened.address, self._connection.server_name)
+            self._log.warning(text, new.opened.address, old.server_name)
         self._has_logged_no_route = not is_routed
         return is_routed
 
@@ -245,9 +252,9 @@ class LinkMigrator:
             await probe_arrives()
         link = new if new.is_open else old
         if link.is_open:
-            link.opened.stream.replace_output(self._connection.writer)
+            link.opened.stream.replace_output(self._links.writer)
         else:
-            self._connection.writer.close()
+            self._links.writer.close()
 
 
 def _migration_reason(link: NatsLink) -> str:

@@ -16,7 +16,6 @@ import trio
 from liftbridge.net.nats.dialer import NatsDialer
 from liftbridge.net.nats.link import LinkSet
 from liftbridge.net.nats.probes import read_max_payload
-from liftbridge.net.sockets import SendBuffer
 
 DEFAULT_MAX_PAYLOAD = 1 << 20  # the default of nats-server
 UNLIMITED_PAYLOAD = 64 << 20  # the most that nats-server permits
@@ -28,8 +27,8 @@ MIN_REFRESH_INTERVAL = 1.0
 class PayloadLimit:
     """The payload limit of one `NatsConnection`."""
 
-    def __init__(self, writer: SendBuffer, links: LinkSet, dialer: NatsDialer, log: logging.Logger) -> None:
-        self._writer = writer
+    def __init__(self, links: LinkSet, dialer: NatsDialer, log: logging.Logger) -> None:
+        self._writer = links.writer
         self._links = links
         self._dialer = dialer
         self._log = log

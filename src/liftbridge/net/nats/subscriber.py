@@ -29,8 +29,8 @@ class NatsSubscriber:
     After each read, `on_messages()` is called on the owner of every sink that has received messages.
     """
 
-    def __init__(self, links: LinkSet, log: logging.Logger) -> None:
-        self.table = SubscriptionTable(log)
+    def __init__(self, links: LinkSet, table: SubscriptionTable, log: logging.Logger) -> None:
+        self.table = table
         self._links = links
         self._log = log
 
