@@ -175,7 +175,6 @@ class DepartingCopy:
         ends = () if self._log is None else self._log.epoch_ends
         return internal_pb2.ReadRange(
             partition=encode_key(self.key),
-            leader_epoch=self.metadata.leader_epoch,
             first=first,
             next=next_offset,
             epochs=[{"epoch": epoch, "end": end} for epoch, end in ends if end >= first],

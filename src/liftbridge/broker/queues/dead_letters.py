@@ -18,7 +18,6 @@ import time
 from collections.abc import AsyncGenerator, Collection, Container, Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from itertools import zip_longest
 
 import trio
 
@@ -224,7 +223,6 @@ class DeadLetterStore:
             request.since = since
             request.until = letters.until
             answer = await self.ask(stream, request)
-            # Servers of version 0.3 fill only `offsets` and `jobs`.
             columns = answer.offsets, answer.jobs, answer.reasons, answer.deliveries, answer.timestamps
             dead_jobs += (
                 queue_pb2.DeadJob(
@@ -235,7 +233,7 @@ class DeadLetterStore:
                     died=died,
                     letter=letter,
                 )
-                for letter, offset, reason, count, died in zip_longest(*columns)
+                for letter, offset, reason, count, died in zip(*columns, strict=True)
                 if letter not in letters.settled and offset not in skip
             )
             since = answer.next

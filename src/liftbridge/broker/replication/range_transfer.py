@@ -136,7 +136,6 @@ async def ask_range(
     is_unrecorded = bool(overlap(log.unrecorded_holes, [(first, next_offset)]))
     question = internal_pb2.ReadRange(
         partition=encode_key(key_of(replica)),
-        leader_epoch=replica.metadata.leader_epoch,
         first=first,
         next=next_offset,
         epochs=[{"epoch": epoch, "end": end} for epoch, end in log.epoch_ends if end >= first],
