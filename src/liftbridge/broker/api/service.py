@@ -175,7 +175,8 @@ class ApiService(BaseServerService):
         broker = controller.broker
         state = controller.state
         replicas = partitions.replicas
-        requests = self._cluster_service.cluster.requests
+        cluster = self._cluster_service.cluster
+        requests = cluster.requests
         cursors = self._start_internal_streams()
         listing = ClusterCursorLister(state, cursors, requests)
         offsets = PartitionOffsetLookup(controller, replicas, partitions.pausing, self._describer, requests)
@@ -208,15 +209,7 @@ class ApiService(BaseServerService):
             reports=self._reports,
             describer=self._describer,
             groups=GroupAdmin(controller, cursors, listing, offsets, backlogs),
-            readers=DescribeReadersHandler(
-                controller,
-                listing,
-                offsets,
-                backlogs,
-                self._subscriptions,
-                self._cluster_service.cluster,
-                queue_admin,
-            ),
+            readers=DescribeReadersHandler(cluster, listing, offsets, backlogs, queue_admin),
             restoring=RestoreHandler(services, stores, self._describer),
             erasing=self._erasing,
             explaining=self._explaining,

@@ -19,7 +19,6 @@ directory or replaced metadata.
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 
 import trio
@@ -34,8 +33,6 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.wakeup import Wakeup
-
-logger = logging.getLogger("liftbridge.cluster")
 
 # At startup, the first attempts usually fail only because the links to other servers are not open yet.
 FIRST_RETRY_DELAY = 0.05

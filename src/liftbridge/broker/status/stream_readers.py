@@ -25,13 +25,12 @@ from liftbridge.broker.cursors.listing import PAGE_SIZE, ClusterCursorLister
 from liftbridge.broker.cursors.store import NO_POSITION
 from liftbridge.broker.groups.admin import describe_members, describe_position, reader_position
 from liftbridge.broker.groups.backlogs import BacklogLookup
-from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.publishing.publishers import PUBLISHERS
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.requests import NoResponse
 from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
-from liftbridge.broker.subscriptions.registry import SUBSCRIPTIONS, SubscriptionRegistry
+from liftbridge.broker.subscriptions.registry import SUBSCRIPTIONS
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import StreamRecord
@@ -80,20 +79,17 @@ class DescribeReadersHandler:
 
     def __init__(
         self,
-        controller: MetadataController,
+        cluster: ClusterMember,
         listing: ClusterCursorLister,
         offsets: PartitionOffsetLookup,
         backlogs: BacklogLookup,
-        subscriptions: SubscriptionRegistry,
-        cluster: ClusterMember,
         queues: QueueAdmin,
     ) -> None:
-        self._controller = controller
-        self._state = controller.state
+        self._controller = cluster.controller
+        self._state = cluster.controller.state
         self._listing = listing
         self._offsets = offsets
         self._backlogs = backlogs
-        self._subscriptions = subscriptions
         self._cluster = cluster
         self._queues = queues
 

@@ -254,7 +254,6 @@ class SimulatedBroker:
         self._changed = False
         self._ticks = 0
         self._flushed_at = 0
-        self._fenced_at = 0
         self._left_at = 0
         self._deferred: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self._inbox: list[tuple[int, Any]] = []
