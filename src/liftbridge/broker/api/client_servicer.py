@@ -26,13 +26,7 @@ from liftbridge.broker.stream_admin.creation import StreamCreator
 from liftbridge.broker.stream_info.metadata import MetadataHandler
 from liftbridge.broker.subscriptions.handler import SubscriptionHandler
 from liftbridge.native._wire import PublishCallKind
-from liftbridge.net.rpc import (
-    EncodedGrpcMessages,
-    InlineUnaryCall,
-    RpcRequest,
-    inline,
-    raw_requests,
-)
+from liftbridge.net.rpc import EncodedGrpcMessages, InlineUnaryCall, RpcRequest, inline, raw_requests
 from liftbridge.proto import api_grpc, api_pb2
 
 

@@ -10,11 +10,7 @@ from collections.abc import AsyncIterator
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.queues.workers import WorkerHandler
-from liftbridge.net.rpc import (
-    EncodedGrpcMessages,
-    RpcRequest,
-    raw_requests,
-)
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcRequest, raw_requests
 from liftbridge.proto import queue_grpc
 from liftbridge.proto import queue_pb2 as pb
 

@@ -30,11 +30,7 @@ import trio
 from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, ServerAnnouncement, ServerDiscovery
 from liftbridge.broker.cluster.seeding import SeedElectionRunner
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.metadata.initial_journal import (
-    BootstrapError,
-    JoinClusterDecision,
-    NewClusterDecision,
-)
+from liftbridge.broker.metadata.initial_journal import BootstrapError, JoinClusterDecision, NewClusterDecision
 from liftbridge.core.metadata.recovery import replaces
 
 # How long a new server looks for a cluster that it can join before it reports that the only cluster it has

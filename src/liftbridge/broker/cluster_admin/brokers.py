@@ -11,18 +11,9 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster_admin.leaders import LEADER_CHANGE_TIMEOUT, LeaderElector
 from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.metadata.moves import (
-    abandoned,
-)
-from liftbridge.core.metadata.removal import (
-    hindrance,
-    lack_of_brokers,
-    refusal,
-    stranded,
-)
-from liftbridge.core.metadata.replica_operations import (
-    ReassignPartitionsOperation,
-)
+from liftbridge.core.metadata.moves import abandoned
+from liftbridge.core.metadata.removal import hindrance, lack_of_brokers, refusal, stranded
+from liftbridge.core.metadata.replica_operations import ReassignPartitionsOperation
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto.cluster_pb2 import ElectedLeader
 

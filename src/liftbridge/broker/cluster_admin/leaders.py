@@ -16,11 +16,7 @@ from liftbridge.broker.partitions.leadership.service import LeadershipService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
-from liftbridge.core.metadata.moves import (
-    PlannedReplicaMove,
-    check_not_balancing,
-    placed_by_hand,
-)
+from liftbridge.core.metadata.moves import PlannedReplicaMove, check_not_balancing, placed_by_hand
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.replica_operations import (
     ChangeLeadersOperation,

@@ -11,11 +11,7 @@ import trio
 
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.core.metadata.balance import plan
-from liftbridge.core.metadata.moves import (
-    PlannedReplicaMove,
-    placed_by_hand,
-    resized,
-)
+from liftbridge.core.metadata.moves import PlannedReplicaMove, placed_by_hand, resized
 from liftbridge.core.metadata.replica_operations import (
     ReassignPartitionsOperation,
     RebalanceOperation,

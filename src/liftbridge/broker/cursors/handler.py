@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from liftbridge.broker.cursors.store import CursorStore
 from liftbridge.broker.stream_info.lookup import PartitionLookup
-from liftbridge.net.rpc import (
-    CallContext,
-)
+from liftbridge.net.rpc import CallContext
 from liftbridge.proto import api_pb2
 
 

@@ -36,12 +36,7 @@ from liftbridge.broker.forwarding.relay import ResponseRelay
 from liftbridge.broker.forwarding.upstreams import ForwardedCall, UpstreamConnectionPool
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client.errors import RpcError
-from liftbridge.net.rpc import (
-    CallContext,
-    EncodedGrpcMessages,
-    RpcFailedError,
-    RpcRequest,
-)
+from liftbridge.net.rpc import CallContext, EncodedGrpcMessages, RpcFailedError, RpcRequest
 from liftbridge.net.rpc.errors import relayed_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame

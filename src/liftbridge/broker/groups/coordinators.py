@@ -12,10 +12,7 @@ from collections.abc import Sequence
 
 import trio
 
-from liftbridge.broker.groups.records import (
-    check_epoch,
-    check_member,
-)
+from liftbridge.broker.groups.records import check_epoch, check_member
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import controller_answer
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
@@ -28,9 +25,7 @@ from liftbridge.core.metadata.groups import (
     no_such_group,
     refused,
 )
-from liftbridge.core.metadata.operations import (
-    ChangeCoordinatorOperation,
-)
+from liftbridge.core.metadata.operations import ChangeCoordinatorOperation
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import internal_pb2
 from liftbridge.proto.internal_pb2 import MetadataAnswer

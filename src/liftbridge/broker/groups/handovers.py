@@ -18,10 +18,7 @@ from liftbridge.broker.groups.member_changes import MemberChangeQueue
 from liftbridge.broker.groups.records import changed_groups
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.core.metadata.groups import GroupMemberRecord
-from liftbridge.core.metadata.operations import (
-    Operation,
-    ReleasePartitionsOperation,
-)
+from liftbridge.core.metadata.operations import Operation, ReleasePartitionsOperation
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.containment import run_contained

@@ -22,10 +22,7 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge.broker.cursors.listing import (
-    ClusterCursorLister,
-    ConsumerGroupPositions,
-)
+from liftbridge.broker.cursors.listing import ClusterCursorLister, ConsumerGroupPositions
 from liftbridge.broker.cursors.store import partition_of_cursor
 from liftbridge.broker.groups.admin import owners_of, reader_position, with_unread
 from liftbridge.broker.groups.backlogs import BacklogLookup, ReaderPosition

@@ -33,10 +33,7 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.config import ActivityConfig
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
-from liftbridge.broker.internal_streams.creation import (
-    InternalPartitionAccessor,
-    NotPartitionLeaderError,
-)
+from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, NotPartitionLeaderError
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica

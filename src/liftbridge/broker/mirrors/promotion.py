@@ -34,9 +34,7 @@ from liftbridge.broker.mirrors.target import CopyingStoppedError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.broker.stream_info.warnings import (
-    warn_about_overlap,
-)
+from liftbridge.broker.stream_info.warnings import warn_about_overlap
 from liftbridge.core.metadata.mirror_operations import PromoteMirrorOperation, StopMirrorOperation
 from liftbridge.core.metadata.mirrors import mirror_of
 from liftbridge.core.metadata.model import MirrorSyncState, PartitionKey, StreamRecord

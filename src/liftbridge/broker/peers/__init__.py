@@ -11,14 +11,7 @@ all limits and timeouts.
 """
 
 from .data import LinkToFollower, LinkToLeader
-from .model import (
-    AddressBook,
-    HandshakeError,
-    LinkError,
-    LinkRefusalReason,
-    PeerLinkKind,
-    ServerIdentity,
-)
+from .model import AddressBook, HandshakeError, LinkError, LinkRefusalReason, PeerLinkKind, ServerIdentity
 from .peers import PeerLinkManager
 from .publish_link import PublishLink
 

@@ -38,14 +38,7 @@ from .control import PeerControlLink, RequestHandler
 from .data import LinkToFollower, LinkToLeader
 from .handshake import LinkHandshake, check_certificate, check_identity
 from .link import PeerLink
-from .model import (
-    AddressBook,
-    HandshakeError,
-    LinkError,
-    LinkRefusalReason,
-    PeerLinkKind,
-    ServerIdentity,
-)
+from .model import AddressBook, HandshakeError, LinkError, LinkRefusalReason, PeerLinkKind, ServerIdentity
 from .publish_link import PublishLink
 from .reachability import ReachabilityCheck
 from .registry import PeerLinkRegistry

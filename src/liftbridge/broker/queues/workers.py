@@ -22,12 +22,7 @@ from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.core.metadata.validation import shown
-from liftbridge.net.rpc import (
-    EncodedGrpcMessages,
-    RpcFailedError,
-    RpcRequest,
-    rpc_error,
-)
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcFailedError, RpcRequest, rpc_error
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 from liftbridge.protocol.reasons import Reason

@@ -36,12 +36,7 @@ from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.stream_operations import GiveUpOffsetsOperation
 from liftbridge.core.offset_ranges import OffsetRanges, joined, named_ranges, overlap, without
 from liftbridge.core.replication.verdict import may_give_up
-from liftbridge.log import (
-    DamagedLogRange,
-    LogClosedError,
-    LogError,
-    given_up_range,
-)
+from liftbridge.log import DamagedLogRange, LogClosedError, LogError, given_up_range
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.containment import retrying, run_contained

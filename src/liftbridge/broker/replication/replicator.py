@@ -30,10 +30,7 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.peers import LinkToLeader, PeerLinkManager
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
-from liftbridge.broker.replication.followers import (
-    LedPartitionRegistry,
-    PartitionFollowerTracker,
-)
+from liftbridge.broker.replication.followers import LedPartitionRegistry, PartitionFollowerTracker
 from liftbridge.broker.replication.handover import Handover
 from liftbridge.broker.replication.replica import FollowerListener, ReplicatedLog, isolated, key_of
 from liftbridge.broker.replication.truncations import TruncationReporter

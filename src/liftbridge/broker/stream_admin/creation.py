@@ -19,17 +19,11 @@ from liftbridge.broker.stream_info.warnings import (
     warn_about_retention,
 )
 from liftbridge.core.metadata.mirrors import refuse_mirror
-from liftbridge.core.metadata.model import (
-    StreamRecord,
-    settings_of_request,
-    subjects_of_request,
-)
+from liftbridge.core.metadata.model import StreamRecord, settings_of_request, subjects_of_request
 from liftbridge.core.metadata.operations import AddPartitionsOperation
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import check_add_partitions, shown
-from liftbridge.net.rpc import (
-    rpc_error,
-)
+from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason

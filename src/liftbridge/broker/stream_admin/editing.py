@@ -32,9 +32,7 @@ from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_changes import edited
-from liftbridge.core.metadata.stream_operations import (
-    EditStreamOperation,
-)
+from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.core.metadata.validation import check_edit_stream, check_more_subjects
 from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError

@@ -30,10 +30,7 @@ from liftbridge.broker.stream_info.offsets import leader_unavailable
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.pausing import chosen_partitions
-from liftbridge.core.metadata.stream_operations import (
-    PartitionPurgePoint,
-    PurgeStreamOperation,
-)
+from liftbridge.core.metadata.stream_operations import PartitionPurgePoint, PurgeStreamOperation
 from liftbridge.core.metadata.validation import check_purge_stream
 from liftbridge.log import LogClosedError, LogError
 from liftbridge.proto import cluster_pb2, internal_pb2

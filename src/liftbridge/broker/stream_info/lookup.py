@@ -9,17 +9,13 @@ from contextlib import suppress
 
 from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.partitions.reading.availability import (
-    led_elsewhere_error,
-)
+from liftbridge.broker.partitions.reading.availability import led_elsewhere_error
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.metadata.validation import shown
-from liftbridge.net.rpc import (
-    rpc_error,
-)
+from liftbridge.net.rpc import rpc_error
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 

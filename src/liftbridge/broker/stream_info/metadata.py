@@ -25,11 +25,7 @@ from liftbridge.broker.stream_info.description import removed_until
 from liftbridge.broker.stream_info.lookup import PartitionLookup
 from liftbridge.broker.stream_info.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.core.metadata.validation import CURSORS_STREAM
-from liftbridge.net.rpc import (
-    EncodedGrpcMessages,
-    RpcRequest,
-    rpc_error,
-)
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcRequest, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.reasons import Reason
 

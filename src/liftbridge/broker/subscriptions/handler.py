@@ -20,10 +20,7 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.forwarding.relay import ResponseRelay
-from liftbridge.broker.partitions.reading.availability import (
-    confirm_leader,
-    unavailable_error,
-)
+from liftbridge.broker.partitions.reading.availability import confirm_leader, unavailable_error
 from liftbridge.broker.partitions.reading.current_values import current_values, resolve_current
 from liftbridge.broker.partitions.reading.frame_cache import EncodedMessageCache
 from liftbridge.broker.partitions.reading.positions import resolve

@@ -21,12 +21,7 @@ from liftbridge.broker.partitions.nats.direct_paths import DirectPublishRegistry
 from liftbridge.broker.partitions.nats.interest import InterestWatcher
 from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
 from liftbridge.core.metadata.validation import shown
-from liftbridge.native._wire import (
-    AckRouter,
-    PublishCall,
-    PublishCallKind,
-    RouteTable,
-)
+from liftbridge.native._wire import AckRouter, PublishCall, PublishCallKind, RouteTable
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.traces import SubjectTracer
 from liftbridge.net.sockets import ReadCycle

@@ -15,10 +15,7 @@ from liftbridge.broker.partitions.replica import candidacy, following
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, LogClosedError
 from liftbridge.native._replication import may_be_read
-from liftbridge.net.rpc import (
-    RpcFailedError,
-    rpc_error,
-)
+from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.protocol.reasons import Reason
 
 # How long a reader waits for a new leader's followers before it is told why it gets nothing. This must exceed

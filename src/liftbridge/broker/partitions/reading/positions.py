@@ -18,9 +18,7 @@ from liftbridge.broker.partitions.reading.subscriptions import SubscriptionRange
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.native._replication import may_be_read
-from liftbridge.net.rpc import (
-    rpc_error,
-)
+from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.reasons import Reason
 

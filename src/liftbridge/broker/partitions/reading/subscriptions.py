@@ -53,12 +53,7 @@ from liftbridge.core.metadata.skips import skipped_offsets
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.log.reader import Framing
 from liftbridge.native._replication import may_be_read
-from liftbridge.net.rpc import (
-    EncodedGrpcMessages,
-    NonblockingResponseSender,
-    RpcFailedError,
-    rpc_error,
-)
+from liftbridge.net.rpc import EncodedGrpcMessages, NonblockingResponseSender, RpcFailedError, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
 from liftbridge.protocol.reader_state import ReaderState
