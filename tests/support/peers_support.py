@@ -285,7 +285,7 @@ class Leading(_Recording):
     def on_forgotten(self, partition: LinkedPartition) -> None:
         self._add(partition.key, None)
 
-    def on_room(self) -> None:
+    def send_soon(self) -> None:
         self._changed.set()
 
     async def wait_credit(self, least: int = 1) -> None:

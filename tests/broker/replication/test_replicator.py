@@ -43,7 +43,7 @@ class Led:
         self.log = Log.open(directory / str(number), stream_id=STREAM, partition=number, options=LogOptions())
         self.log.writer.begin_epoch(EPOCH)
         self.high_watermark = -1
-        self.role = SimpleNamespace(acks_wait=False, advanced=lambda: None)
+        self.role = SimpleNamespace(acks_wait=False, commit_replicated=lambda: None)
 
 
 def one_record(value: bytes = b"1") -> BatchBuilder:
@@ -202,7 +202,7 @@ async def test_high_watermark_goes_with_the_next_batch_of_any_partition(tmp_path
             busy.log.writer.append(one_record(), EPOCH)
             leading.appended(100)
 
-        quiet.role.advanced = append
+        quiet.role.commit_replicated = append
         link.send(KEY, fetch("s1", last_epoch=EPOCH, next_offset=1))
         come = [(key, len(data.batches), data.high_watermark) for key, data, _ in await link.receive()]
         assert come == [(OTHER, 1, -1), (KEY, 0, 0)]

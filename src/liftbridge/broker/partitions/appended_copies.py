@@ -50,7 +50,7 @@ def append_copies(
             log.deduplication.learn_ids(builder, base)
         has_headers = False
         try:
-            leader_role.restore(builder, base)
+            leader_role.append_at(builder, base)
         except (OSError, LogError):
             log.deduplication.truncate(log.next_offset)
             raise
@@ -72,7 +72,7 @@ def append_copies(
             append()
         if next_offset > log.next_offset:
             _check_gap(log.next_offset, next_offset)
-            leader_role.restore(builder, next_offset)
+            leader_role.append_at(builder, next_offset)
     except ValueError as error:
         raise invalid(f"a message cannot be stored: {error}") from error
 

@@ -54,4 +54,4 @@ class LinkToFollower(LinkToFollowerBase, PeerLink):
             self.send_clock(now)
 
     def _on_sent(self) -> None:
-        self.receiver.on_room()
+        self.receiver.send_soon()

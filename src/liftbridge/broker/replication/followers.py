@@ -328,7 +328,7 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
         for followers in unleased:
             if not followers.machine.retired:
                 with isolated(followers.partition):
-                    followers.partition.role.advanced()
+                    followers.partition.role.commit_replicated()
 
     async def _alter(self, proposals: list[tuple[PartitionFollowerTracker, IsrChange]]) -> None:
         # A leader that hands over may have a stuck journal, with which `propose` would send nothing.
@@ -350,7 +350,7 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
             with isolated(followers.partition):
                 result = UnknownProposalOutcome.UNKNOWN if results is None else results[number]
                 followers.machine.resolve(change, result, now)
-                followers.partition.role.advanced()
+                followers.partition.role.commit_replicated()
                 followers.offer()
 
     async def update_brokers(self) -> None:
@@ -409,7 +409,7 @@ class PartitionFollowerTracker(PartitionFollowerTrackerBase):
         self._led.check_isr(self)
         self._moved(before, now)
         if held_back_acks:
-            self.partition.role.advanced()
+            self.partition.role.commit_replicated()
 
     def awaited_successors(self) -> Set[str]:
         """Return the followers that could be elected, without eligible ones that have no link to this server.
@@ -434,7 +434,7 @@ class PartitionFollowerTracker(PartitionFollowerTrackerBase):
         self.machine.end_handover()
         if not self.machine.retired:
             with isolated(self.partition):
-                self.partition.role.advanced()
+                self.partition.role.commit_replicated()
 
     def revoke_replacement(self) -> None:
         """Go on leading after a proposed change of the leader that has had no effect so far."""

@@ -24,7 +24,7 @@ class ReplicaRoleCallbacks(Protocol):
         """Whether any publisher's acks are pending, that is, not sent yet."""
 
     @property
-    def advanced(self) -> Callable[[], None]:
+    def commit_replicated(self) -> Callable[[], None]:
         """Called on a leader when the high watermark may have advanced, or acks may have become sendable."""
 
     def truncated(self) -> None:

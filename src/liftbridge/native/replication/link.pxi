@@ -140,5 +140,5 @@ cdef class LinkToFollowerBase:
         if update.clock is not None and update.clock > self.followed_at:
             self.followed_at = min(<double> update.clock, self.sent_clock)
         if update.granted:
-            self.receiver.on_room()
+            self.receiver.send_soon()
         return work

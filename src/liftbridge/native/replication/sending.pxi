@@ -92,7 +92,7 @@ cdef class BatchSenderBase:
         if self.held_back and self.is_catch_up_due():
             self.wake_task()
 
-    cpdef on_room(self):
+    cpdef send_soon(self):
         """Send the queued partitions, if possible: at the end of the read cycle, or else from the link's task."""
         if self.can_send():
             if self._led.due or self._led.read_cycle.before_end(self._led.send_due):
@@ -108,7 +108,7 @@ cdef class BatchSenderBase:
 
     def send_watermarks(self) -> None:
         self.offer_watermarks()
-        self.on_room()
+        self.send_soon()
 
     cdef offer_watermarks(self):
         for partition in self.unsent_watermarks:
@@ -190,7 +190,7 @@ cdef class PartitionFollowerTrackerBase:
         cdef FetchSession session
         for session in self._sessions.values():
             session.sender.link.turns.offer(session.partition)
-            session.sender.on_room()
+            session.sender.send_soon()
 
     cpdef bint has_more(self, FetchSession session) except -1:
         """Whether the log has batches that have yet to be sent in a session."""
@@ -278,7 +278,7 @@ cdef class PartitionFollowerTrackerBase:
         if isinstance(answer, FetchAcceptedResponse):
             if begins or self.machine.has_more(fetch.broker):
                 sender.link.turns.offer(partition)
-                sender.on_room()
+                sender.send_soon()
             if begins or fetch.broker not in self.machine.isr.committed:
                 self._led.check_isr(self)
             self._moved(before, now)
@@ -308,7 +308,7 @@ cdef class PartitionFollowerTrackerBase:
             self.delay_watermark()
         role = self.role()
         if self.machine.high_watermark > self.partition.high_watermark or (lacks_lease and role.acks_wait):
-            role.advanced()
+            role.commit_replicated()
 
     # -- for the subclass to define
 

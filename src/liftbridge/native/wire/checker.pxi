@@ -113,7 +113,7 @@ cdef class MessageChecker:
 
     cdef inline const Refusal* check_number(self, IncomingMessage* message, int64_t place) noexcept nogil:
         """Return why a message with this number cannot be stored, or NULL. `place` is the result of `find_number`."""
-        cdef inline const ProducerNumber* numbered = &message.envelope.numbered
+        cdef const ProducerNumber* numbered = &message.envelope.numbered
         cdef int64_t first_sent = message.timestamp - <int64_t> numbered.age * 1000000
         if place == NUMBER_PASSED:
             # If the message is invalid, so was its first attempt.

@@ -238,7 +238,7 @@ cdef class BatchCommitter:
         if self.ingest.paused_by:
             self.ingest.resume_reads(self.role)
 
-    def advanced(self) -> None:
+    def commit_replicated(self) -> None:
         """Commit the messages that the followers have now replicated."""
         self.commit(self.log.next_offset())
 

@@ -53,7 +53,7 @@ cdef class LaneSupervisorBase:
 
 
 cdef class PartOwner:
-    """The base of the object that turns the results of one call's parts into responses."""
+    """The base of `CallResponses` (responses.pxi), which turns the results of one call's parts into responses."""
 
     def __cinit__(self):
         self.parts = {}
@@ -149,7 +149,7 @@ cdef class PublishLane:
 
     The supervisor's `locate` sets these attributes:
         leader: the id of the leader's server, or "".
-        writer: the way to it, or None while there is no link.
+        writer: this server's `PartReceiver`, or the writer of the link to the leader, or None while there is no link.
         via_nats: whether new messages go through NATS instead.
         is_numbered: whether messages without a producer number get one, so that they can be resent.
         twins: the route and the number of each partition of another stream that has the same subject.

@@ -22,7 +22,8 @@ cdef bytes MALFORMED_ENTRY = encode_error(ERROR_BAD_REQUEST, b"BAD_REQUEST", b"t
 cdef class PartReceiver(FrameWriter):
     """Passes parts to the partitions that this server leads.
 
-    It is also the `FrameWriter` of this server's own `lanes`, whose supervisor must be set.
+    `PartTransport` (broker/publishing/transport.py) passes the frames of other servers to `receive`. The receiver is
+    also the `FrameWriter` of this server's own `lanes`, whose supervisor must be set.
     """
 
     cdef RouteTable table
@@ -77,7 +78,8 @@ cdef class PartReceiver(FrameWriter):
 cdef class PartAppender:
     """Stores the parts of one partition during one leadership.
 
-    `is_shared` returns whether another stream records the partition's subject.
+    `DirectPublishRegistry.add` (broker/partitions/nats/direct_paths.py) creates it when a `LeaderRole` begins.
+    `is_shared` returns whether another stream records the partition's subject, and `confirm` is `ReplicaLog.confirm`.
     """
 
     cdef RouteTable table
@@ -85,7 +87,7 @@ cdef class PartAppender:
     cdef readonly PartitionCopier copier
     cdef readonly PartitionSink sink
     cdef PendingParts pending
-    cdef object admits, on_messages  # of the committer, bound once
+    cdef object admits, append_batch  # `BatchCommitter.admits` and `on_messages` (commit.pxi), bound once
     cdef object is_shared
     cdef uint64_t table_version  # for which the route of `copier` and the next attribute are valid
     cdef bint has_other_recorders
@@ -98,7 +100,7 @@ cdef class PartAppender:
         self.copier = copier
         self.sink = committer.sink
         self.admits = committer.admits
-        self.on_messages = committer.on_messages
+        self.append_batch = committer.on_messages
         self.pending = self.sink.acks.parts
         self.pending.confirm = confirm
         self.is_shared = is_shared
@@ -191,7 +193,7 @@ cdef class PartAppender:
         self.pending.current = part
         for index in range(part.header.count):
             if self.sink.records.is_full():
-                self.on_messages()
+                self.append_batch()
                 if self.pending.current is None:
                     return 0  # the append has failed, and with it the rest of the part
             try:
@@ -204,9 +206,9 @@ cdef class PartAppender:
         is_urgent = is_urgent and not read_cycle.stored
         read_cycle.stored = read_cycle.is_open
         if is_urgent or self.sink.records.is_full() or not read_cycle.is_open:
-            self.on_messages()
+            self.append_batch()
         else:
-            read_cycle.last[self.on_messages] = None
+            read_cycle.last[self.append_batch] = None
         return 0
 
     cdef inline int store_entry(

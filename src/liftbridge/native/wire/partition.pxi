@@ -5,7 +5,8 @@
 #   pending_records.pxi   adds it to the batch
 #   pending_acks.pxi      keeps its answer until the batch is stored or committed
 #
-# `PartitionSink.add` has the steps for a message from NATS, and `PartitionSink.store` those for every message.
+# `PartitionSink.add` has the steps for a message from NATS, and `store_directly` (outgoing.pxi) those for one from a
+# lane. Both end in `PartitionSink.store`.
 #
 # Uses: bytes, ttl, appends, envelope, reasons, direct, nats, incoming, counters, ack_queue, standby, classifier,
 # pending_records, checker, pending_acks

@@ -62,7 +62,11 @@ cdef const uint8_t* check_result(const uint8_t* p, const uint8_t* end, list erro
 cdef class FrameWriter:
     """Collects the parts or results of a read cycle into one frame, and passes that to `send`.
 
-    Without a read cycle, each of them is a frame of its own.
+    Without a read cycle, each of them is a frame of its own. `PartTransport` (broker/publishing/transport.py) creates
+    the writers, and takes their frames to `PartReceiver.receive` or `LaneTable.receive_results` on the other server.
+
+    Within one server, those two are the writers themselves. They override `add_part` (part_receiver.pxi) and
+    `add_result` (lanes.pxi), so that no frame is built.
     """
 
     def __init__(self, send, ReadCycle read_cycle=None):

@@ -27,7 +27,8 @@ cdef bytes NO_NATS = encode_error(ERROR_INTERNAL, b"NATS_UNAVAILABLE", b"the ser
 cdef class PublishCall(InlineRequestHandler):
     """The requests of one gRPC publish call. `upstream` is the connection to NATS.
 
-    As an `InlineRequestHandler`, the call publishes requests while their socket is read, until one has to wait.
+    Requests enter in three ways. The reader of a streaming call's socket calls `take_in`, until a request has to wait.
+    The call's task then calls `feed`. A unary call without a task calls `offer`.
     """
 
     def __init__(

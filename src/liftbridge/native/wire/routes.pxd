@@ -17,7 +17,7 @@ cdef class StreamRoute:
     cdef bint has_grown  # whether partitions were added since producers could number their messages per stream
     # These three are by partition, and outlive a replacement of the route.
     cdef readonly dict lanes
-    cdef readonly dict appenders  # of those that this server leads
+    cdef readonly dict appenders  # the `PartAppender` (part_receiver.pxi) of each one that this server leads
     cdef readonly set in_nats  # those with a message from this server that may still be in NATS
     cdef readonly PlainNatsRoute plain  # if set, subscribers get plain copies instead of envelopes
     cdef PlainNatsRoute private  # if set, envelopes go to private subjects

@@ -107,7 +107,7 @@ class Leader:
     def on_forgotten(self, partition):
         assert not partition.is_declared
 
-    def on_room(self):
+    def send_soon(self):
         assert self.link.turns.credit <= 1000
 
 

@@ -189,9 +189,9 @@ class KeyExpirer:
             subject = message.subject.encode()
             builder.add_record(value=None, timestamp=now, subject=subject, key=message.key, headers=headers)
             if builder.size >= KEYED_BATCH_BYTES:
-                leader.restore(builder, log.next_offset)
+                leader.append_at(builder, log.next_offset)
         if builder.count:
-            leader.restore(builder, log.next_offset)
+            leader.append_at(builder, log.next_offset)
 
 
 def announced_until(partition: PartitionReplica) -> int:

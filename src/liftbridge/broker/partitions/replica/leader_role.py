@@ -113,7 +113,7 @@ class LeaderRole(ReplicaRole):
         )
         self.followers: PartitionFollowerTracker | None = None
         self.synced = self.committer.synced
-        self.advanced = self.committer.advanced
+        self.commit_replicated = self.committer.commit_replicated
         self._timer: trio.CancelScope | None = None  # its deadline completes the batch
         self._counted = -1  # the message count at the last call of `shrink_buffers`
         self._ids_dropped = self._log.deduplication.dropped
@@ -381,7 +381,7 @@ class LeaderRole(ReplicaRole):
         self.committer.append()
         if self.ended or self._intake.state is not IntakeState.STORING:
             return False
-        self.restore(builder, self._log.next_offset)
+        self.append_at(builder, self._log.next_offset)
         return True
 
     # -- storing messages from a backup or a mirror's source ---------------------------------------------
@@ -412,11 +412,11 @@ class LeaderRole(ReplicaRole):
         return self._intake.state is IntakeState.STORING and not (self.ended or self._sink.checker.readonly)
 
     def append_received(self) -> None:
-        """Append the messages that have arrived, so that `restore` can follow in the same step."""
+        """Append the messages that have arrived, so that `append_at` can follow in the same step."""
         self.committer.append()
 
-    def restore(self, builder: BatchBuilder, offset: int) -> None:
-        """Append messages that no publisher waits for, such as those of a backup. The sink must be empty.
+    def append_at(self, builder: BatchBuilder, offset: int) -> None:
+        """Append messages that no publisher waits for, such as cursors or a backup. The sink must be empty.
 
         Arguments:
             builder: messages without gaps between them. Empty afterwards.

@@ -37,17 +37,19 @@ class ReplicaRole:
     Attributes:
         nursery: the nursery for the tasks of a leader or follower. None once it has been cancelled.
         synced: handles a completed sync of all offsets below its argument.
-        advanced: handles progress of the followers, which may advance the high watermark.
+        commit_replicated: commits what the followers have replicated, and sends the acks that are due.
 
-    The last two run for each batch, so roles set them to methods of the extensions.
+    The last two run for each batch, so roles set them to the methods of the same names in the extensions:
+    a leader to those of `BatchCommitter` (`native/wire/commit.pxi`), and a follower to that of
+    `ReplicaFetcherBase` (`native/replication/fetching.pxi`).
     """
 
-    __slots__ = ("advanced", "nursery", "synced")
+    __slots__ = ("commit_replicated", "nursery", "synced")
 
     def __init__(self) -> None:
         self.nursery: trio.Nursery | None = None
         self.synced: Callable[[int], None] = _ignore
-        self.advanced: Callable[[], None] = _ignore
+        self.commit_replicated: Callable[[], None] = _ignore
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Start a task that is cancelled when the role ends. Do nothing if the role is already cancelled."""
