@@ -1,4 +1,7 @@
-"""Builds the handlers of the publish RPCs, and ends their calls at shutdown."""
+"""Builds the handlers of the publish RPCs, and ends their calls at shutdown.
+
+`broker/api/client_servicer.py` dispatches the RPCs to them.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,13 @@ from liftbridge.broker.services import ServiceRegistry
 
 
 class PublishHandlers:
-    """The three ways in which a server takes the messages of its clients."""
+    """The three ways in which a server takes the messages of its clients.
+
+    Attributes:
+        streaming: serves `PublishAsync` and `PublishBatches`.
+        inline: serves a `Publish` or an `Append` without a task, unless it has to wait.
+        unary: serves those that `inline` declines, and `PublishToSubject`.
+    """
 
     def __init__(self, services: ServiceRegistry, publishers: PublisherRegistry) -> None:
         self._calls = ClientCalls(services, publishers)

@@ -61,7 +61,7 @@ class LaneSupervisor(LaneSupervisorBase):
         self._own = controller.broker
         self._state = controller.state
         self._timeouts = cluster.timeouts
-        self._fitness = services[HealthService]
+        self._health = services[HealthService]
         self._flusher = NatsFlusher(services)
         self._replicas = services[PartitionService].replicas
         self._publisher = services[PartitionService].publisher
@@ -134,7 +134,7 @@ class LaneSupervisor(LaneSupervisorBase):
         if (stream := self._stream_of(lane)) is None:
             return "no stream has acked the message"
         partition = stream.partitions[lane.partition]
-        if self._fitness.cut_off is not None:
+        if self._health.cut_off is not None:
             return "this server has lost contact with its cluster"
         if not partition.leader:
             cause = "has no leader"
@@ -253,7 +253,7 @@ class LaneSupervisor(LaneSupervisorBase):
 
     def _expire(self) -> None:
         # A server that is cut off learns of no new leader, so its clients should turn to another one soon.
-        is_cut_off = self._fitness.cut_off is not None
+        is_cut_off = self._health.cut_off is not None
         timeout = self._timeouts.session if is_cut_off else self._timeouts.publish_response
         self._lanes.expire(timeout, spares_unary=not is_cut_off)
         self._report_drops()

@@ -80,7 +80,7 @@ class UnaryPublishHandler:
         self._state = services[ClusterService].controller.state
         self._publisher = services[PartitionService].publisher
         self._retentions = services[PartitionService].retentions
-        self._fitness = services[HealthService]
+        self._health = services[HealthService]
         self._waiter = PublishWaiter(services)
         self._quotas = services[QuotaService]
         self._inboxes = AckInboxValidator(
@@ -218,7 +218,7 @@ class UnaryPublishHandler:
             conflict = rpc_error(reason, text)
             conflict.status.newest_offset = error.newestOffset
             return conflict
-        if call.responses.lost or (reason is Reason.OUTCOME_UNKNOWN and self._fitness.cut_off is not None):
+        if call.responses.lost or (reason is Reason.OUTCOME_UNKNOWN and self._health.cut_off is not None):
             status = Reason.DEADLINE_EXCEEDED  # clients then treat it like an ack timeout
         elif error.code == _Error.NOT_FOUND:
             if not stream:

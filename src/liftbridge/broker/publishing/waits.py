@@ -47,7 +47,7 @@ class PublishWaiter:
         self._partitions = services[PartitionService]
         self._publishing = services[PublishService]
         self._controller = services[ClusterService].controller
-        self._fitness = services[HealthService]
+        self._health = services[HealthService]
 
     async def wait(self, call: TaskCall, connection: object) -> None:
         """Wait until the stopped request can be submitted again. Raises MetadataError if it has to fail."""
@@ -89,7 +89,7 @@ class PublishWaiter:
                 raise _publish_again(self._publishing.supervisor.explain_timeout(wait.lane))
 
     async def _catch_up(self) -> None:
-        if self._fitness.cut_off is None:
+        if self._health.cut_off is None:
             with suppress(MetadataError):
                 return await self._controller.refresh_shared()
         raise _publish_again("this server cannot confirm that its metadata is current")

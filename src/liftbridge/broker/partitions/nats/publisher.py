@@ -1,4 +1,4 @@
-"""The NATS connection on which this server publishes, and on which it gets the acks.
+"""Opens the publish calls of this server, and owns the NATS connection for their messages and acks.
 
 Most messages reach their leader through a lane (`broker/publishing`), and NATS gets a copy. For the others,
 the leader sends the ack to an inbox on NATS. All inboxes of a server have the prefix
@@ -31,9 +31,10 @@ if TYPE_CHECKING:
 
 
 class NatsPublisher:
-    """The publisher that sends this server's messages to NATS and routes their acks back to the calls.
+    """What all publish calls of a server share, whether their messages take a lane or go through NATS.
 
     Attributes:
+        router: has the open calls and the lanes, and passes the acks from NATS to their calls.
         routes: maps streams to subjects.
         paths, copies: the direct paths to local leaders, and the NATS copies of messages that take them.
         interest: drops the copies that nobody would receive.
