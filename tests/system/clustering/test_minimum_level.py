@@ -7,12 +7,13 @@ import signal
 
 import pytest
 import released
-from calls import TIMEOUT, create, publish, publish_many, read_all
+from calls import TIMEOUT, create, publish, publish_by_nats, publish_many, read_all
 from harness import Server
 from operating import Operator
 from ports import free_port
+from queue_calls import Worker
 from secured import Files
-from servers import Servers, until, values
+from servers import Servers, described, until, values
 
 from liftbridge import __version__
 from liftbridge.proto import api_pb2
@@ -211,6 +212,35 @@ def test_member_that_is_gone_blocks_nothing_and_can_return_only_upgraded(tmp_pat
         assert Operator(gone).FinishUpgrade().upgrade.finished
 
 
+@pytest.mark.parametrize("version", ["0.2.0", pytest.param("0.6.0", marks=pytest.mark.long)])
+def test_paused_partition_waits_for_the_gone_member_that_alone_has_its_messages(tmp_path, version):
+    """Release 0.2.0 does not replicate paused partitions, and has neither queues nor several subjects."""
+    with cluster_of(tmp_path, version) as servers:
+        create(servers.any_api(), "orders", replicationFactor=2)
+        servers.wait_in_sync("orders", 2)
+        gone = servers.leader_of("orders")
+        (behind,) = (servers.named(n) for n in described(gone.api(), "orders").isr if n != gone.server_id)
+        others = [server for server in servers.all if server is not gone]
+        assert behind.stop() == 0
+        servers.wait_in_sync("orders", 1)
+        publish_many(gone.api(), "orders", VALUES, ackPolicy=api_pb2.ALL)
+        gone.api().PauseStream(api_pb2.PauseStreamRequest(name="orders"), timeout=TIMEOUT)
+        stop_together(*servers.running(), number=signal.SIGKILL)
+
+        start_together(servers, {}, *others)
+        assert described(behind.api(), "orders").leader == ""
+        start_together(servers, {}, gone)
+        servers.wait_in_sync("orders", 2)
+        assert described(behind.api(), "orders").paused
+        Operator(gone).EditStream(stream="orders", add_subjects=["more"])
+        assert until(lambda: publish(gone.api(), "orders", b"new", ackPolicy=api_pb2.ALL)).offset == 50
+        assert publish_by_nats(servers.nats.url, "more", b"last").offset == 51
+        found = until(lambda: values(behind.api(), "orders", 52, readISRReplica=True))
+        assert found == [*VALUES, b"new", b"last"]
+        with until(lambda: Worker(servers.leader_of("orders").api(), "orders")) as worker:
+            assert worker.offsets(1) == [0]
+
+
 def test_member_that_was_removed_while_it_was_gone_is_told_so(tmp_path):
     with cluster_of(tmp_path, "0.6.0", config={}) as servers:
         *others, gone = servers.all
@@ -239,6 +269,22 @@ def test_old_server_that_starts_after_the_check_ends_the_upgrade(tmp_path, versi
         assert "That release can still start on this data directory" in early.log
         start_together(servers, release(version), early)
         assert_whole(servers)
+
+
+def test_old_server_that_cannot_be_reached_is_recognized_by_its_own_link(tmp_path):
+    with cluster_of(tmp_path, "0.6.0", 2, config={}) as servers:
+        old, new = servers.all
+        stop_together(old, new)
+        closed = free_port()
+        old.config |= {"host": "127.0.0.1", "port": closed, "clustering.port": closed}
+        old.grpc_port = free_port()  # the metadata has the previous one
+        old.environment = release("0.8.0")  # earlier releases also advertise their listening port
+        old.spawn()
+        new.environment = {}
+        new.spawn()
+        assert new.wait_end() == 1
+        assert f"an earlier release runs on {old.server_id}" in new.log
+        assert "That release can still start on this data directory" in new.log
 
 
 @pytest.mark.parametrize("version", ["0.3.0", "0.6.0"])

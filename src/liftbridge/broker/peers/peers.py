@@ -138,6 +138,11 @@ class PeerLinkManager:
         """The ids of the servers with open links."""
         return tuple(self._links.servers)
 
+    def identity_on_link(self, server_id: str) -> ServerIdentity | None:
+        """Return the identity that a server had when its control link was opened, or None without a link."""
+        link = self._links.control_of(server_id)
+        return None if link is None else link.other
+
     @property
     def unreachable(self) -> Mapping[str, str]:
         """The ids of the servers that are unreachable at their advertised addresses, with the reasons."""

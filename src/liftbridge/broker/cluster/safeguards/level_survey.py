@@ -6,9 +6,12 @@
     an earlier one   by declining the request for that report
 
 Requests need a control link, and so an identity in the cluster, which a server lacks until it has opened or
-created its journal. The survey therefore opens a link of its own, as a Raft node that does not exist.
+created its journal. Without a link, the survey therefore opens its own, as a Raft node that does not exist.
 
-Invariant: a survey changes no file and no metadata, here or on the other servers.
+Invariants:
+- A survey changes no file and no metadata, here or on the other servers.
+- A server of an earlier release that has a link to this one is in the result, even if its addresses cannot
+  be reached. It takes part in Raft, and could otherwise elect a controller that takes it for stopped.
 
 Tests: tests/system/clustering/test_minimum_level.py.
 """
@@ -86,7 +89,8 @@ class LevelSurvey:
         standings: dict[str, Standing] = {}
 
         async def ask_one(server_id: str, addresses: Sequence[Address]) -> None:
-            identity = await self._peers.identity_at(server_id, addresses)
+            identity = self._linked_earlier_release(server_id)
+            identity = identity or await self._peers.identity_at(server_id, addresses)
             if identity is None or identity.cluster_id != cluster_id:
                 return
             if identity.feature_level is None:
@@ -103,13 +107,22 @@ class LevelSurvey:
             async with trio.open_nursery() as nursery:
                 for server_id, addresses in servers.items():
                     nursery.start_soon(ask_one, server_id, addresses)
+        for server_id in filter(self._linked_earlier_release, self._peers.linked):
+            standings.setdefault(server_id, Standing.UNCLEAR)  # its link was opened during the survey
         return standings
 
+    def _linked_earlier_release(self, server_id: str) -> ServerIdentity | None:
+        """Return the identity of a server if it runs an earlier release and has a link to this one."""
+        identity = self._peers.identity_on_link(server_id)
+        return identity if identity is not None and identity.feature_level is None else None
+
     async def _ask_earlier_release(self, other: ServerIdentity, addresses: Sequence[Address]) -> Standing:
-        guest = ServerIdentity(self._own_id, new_node_id(), other.cluster_id, self._incarnation)
-        links = self._guest_links(guest, _OneServer(other.server_id, addresses))
+        links = self._peers
         async with trio.open_nursery() as nursery:
-            await nursery.start(links.run)
+            if other.server_id not in links.linked:
+                guest = ServerIdentity(self._own_id, new_node_id(), other.cluster_id, self._incarnation)
+                links = self._guest_links(guest, _OneServer(other.server_id, addresses))
+                await nursery.start(links.run)
             report = await UPGRADE.send(partial(links.ask, other.node_id), UpgradeRequest())
             nursery.cancel_scope.cancel()
         if isinstance(report, NoResponse):
