@@ -12,7 +12,7 @@ import pytest
 import trio
 from virtual_cluster.calls import all_values, send_until_acked, status
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import QUIET, log_of, restart, start, wait_isr
+from virtual_cluster.servers import QUIET, log_of, restart, start, stop, wait_isr
 from virtual_cluster.steps import STREAM
 from virtual_cluster.world import world
 
@@ -99,6 +99,43 @@ async def test_leases_of_a_silent_broker_expire_before_it_is_replaced(cluster):
     await cluster.wait_serving("s1", "s2")
     await assert_upgraded(cluster, "s1", "s2")
     await start(cluster, "s3")
+    await assert_upgraded(cluster, *NAMES)
+
+
+@scenario
+async def test_server_that_waits_for_a_majority_can_be_stopped(cluster):
+    create_old_cluster(cluster)
+    cluster.start("s1")
+    await trio.sleep(SESSION)
+    await stop(cluster, "s1")
+    assert read_format_version(cluster.directories["s1"]) == 7
+    await start(cluster, *NAMES)
+    await assert_upgraded(cluster, *NAMES)
+
+
+@pytest.mark.parametrize("delay", [SESSION - 1, SESSION + 1, SESSION + 3, SESSION + 6])
+@scenario
+async def test_member_that_is_slow_to_start_joins_at_any_step(cluster, delay):
+    create_old_cluster(cluster)
+    cluster.start("s1")
+    cluster.start("s2")
+    await trio.sleep(delay)
+    await start(cluster, "s3")
+    await cluster.wait_serving(*NAMES)
+    await assert_upgraded(cluster, *NAMES)
+
+
+@scenario
+async def test_server_that_is_cut_off_serves_only_after_it_has_learned_the_level(cluster):
+    create_old_cluster(cluster)
+    for name in NAMES:
+        cluster.start(name)
+    cluster.cut_off("s3", keep_nats=True)
+    await cluster.wait_serving("s1", "s2")
+    await send_until_acked("s1", b"new", ackPolicy="ALL")
+    assert level_on(cluster, "s3") < FeatureLevel.MINIMUM and not cluster.is_serving("s3")
+    cluster.network.heal()
+    await cluster.wait_serving("s3")
     await assert_upgraded(cluster, *NAMES)
 
 

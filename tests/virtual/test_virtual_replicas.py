@@ -213,6 +213,7 @@ async def test_status_reports_missing_replicas_of_paused_partitions(cluster):
     cluster.kill("s3")
     found = await poll(lambda: status("s1"), lambda found: found.under_replicated)
     assert [(each.stream, len(each.isr)) for each in found.troubled] == [(STREAM, 2)]
+    assert 'liftbridge_cluster_partitions{trouble="under_replicated"} 1\n' in cluster.metrics("s1")
     await start(cluster, "s3")
     await poll(lambda: status("s1"), lambda found: not found.under_replicated)
     partition = await described("s1")

@@ -140,7 +140,7 @@ def test_setting_unknown_to_an_older_broker_is_refused():
     assert copy_of(state).streams["keys"].settings.compact_tombstones is True
 
 
-def test_deletion_index_is_kept_when_every_broker_supports_it():
+def test_noted_deletion_is_refused_unless_every_broker_supports_it():
     noted = DeleteStreamOperation("s", uuid.UUID(int=1), noted=True)
     refuses(cluster(a=2, b=1), noted, "broker 'b' runs a version")
 
@@ -226,6 +226,15 @@ def test_steps_reach_exactly_the_minimum_level_and_keep_every_replica_eligible(l
     assert (partition.leader, set(partition.elr), partition.unclean_epoch) == ("", {"gone", "a"}, 0)
     refuses(state, RegisterBrokerOperation("gone", uuid.uuid4(), feature_level=level), "uses feature level 8")
     refuses(state, FinishUpgradeOperation(FeatureLevel.CURRENT), "broker 'a' runs a version")
+
+
+def test_steps_neither_wait_for_an_unfinished_removal_nor_cancel_it():
+    state = cluster(a=7, drained=7, leaving=7)
+    apply(state, SetMaintenanceFlagOperation("drained", BrokerMaintenanceFlag.DRAINED))
+    apply(state, SetMaintenanceFlagOperation("leaving", BrokerMaintenanceFlag.REMOVED))
+    while not state.in_effect(FeatureLevel.MINIMUM):
+        apply(state, step_to_minimum(state.brokers.values(), uuid.uuid4()))
+    assert state.brokers["drained"].drained and state.brokers["leaving"].removing
 
 
 STREAM_ID = uuid.UUID(int=1)
