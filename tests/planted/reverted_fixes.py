@@ -102,7 +102,7 @@ REVERTED_FIXES = (
     ),
     Bug(
         "cut-off-server-serves-groups",
-        [Edit("broker/stream_info/lookup.py", "if self._fitness.cut_off is not None:", "if False:")],
+        [Edit("broker/stream_info/lookup.py", "if self._health.cut_off is not None:", "if False:")],
     ),
     Bug(
         "health-disagrees-with-readiness",

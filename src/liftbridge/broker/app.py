@@ -6,6 +6,9 @@ reports its state (`services.py`).
 The HTTP endpoint starts before anything that may have to wait. A server that is waiting for NATS or for a
 cluster therefore passes health checks and reports what it waits for.
 
+Other servers can connect as soon as the metadata is open, which is before the logs are. A request for a
+service that has not been created yet is declined, just as it is by a release that does not know it.
+
 During a shutdown, gRPC clients first get UNAVAILABLE. Then the partitions sync their messages and send the
 acks, and finally the NATS connections close. A second signal makes the process exit immediately, which does
 not damage the logs.

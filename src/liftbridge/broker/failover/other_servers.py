@@ -8,7 +8,7 @@ from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.requests import NOTHING, TEXT, PeerRequest
 from liftbridge.core.metadata.broker_operations import Impairment
 
-# The response is why the server cannot take over from another, or "" if it can (`service.py`).
+# `FailoverService._prove_fitness` (`service.py`) answers why the server cannot take over, or "" if it can.
 PROVE_FITNESS = PeerRequest("storage.problem", NOTHING, TEXT)
 PROOF_TIMEOUT = 1.0
 

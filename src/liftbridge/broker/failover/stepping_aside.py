@@ -36,7 +36,7 @@ from liftbridge.proto.internal_pb2 import ServerCondition
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.wakeup import Wakeup
 
-# Release 0.7.0 declines this request.
+# A server declines this request while it opens its logs, and so does release 0.7.0.
 CONDITION = PeerRequest("server.condition", NOTHING, ServerCondition)
 CONDITION_TIMEOUT = 2.0
 
@@ -44,7 +44,10 @@ logger = logging.getLogger("liftbridge.cluster")
 
 
 class SteppingAside:
-    """The failover from this server while it is impaired. Start `run`, and call `check` at each poll."""
+    """The failover from this server while it is impaired.
+
+    `FailoverService` (`service.py`) starts `run`, and calls `check` at each poll unless the server is stuck.
+    """
 
     def __init__(
         self,
@@ -105,7 +108,7 @@ class SteppingAside:
                 others.append(Condition(answer.has_disk, answer.has_nats, sync, answer.round_trip))
                 round_trips.append(trio.current_time() - began)
             elif answer.declined and not monitor.own_condition().can_store:
-                others.append(Condition())  # release 0.7.0, which can still prove that it is fit
+                others.append(Condition())  # it still has to prove that it is fit
             elif not answer.declined:
                 silent.append(broker)
 

@@ -49,6 +49,7 @@ from liftbridge.proto.internal_pb2 import MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
+# `MetadataController` (`controller.py`) answers with `answer_propose`, `answer_read` and `answer_register`.
 # An operation stays encoded, so that a controller that is too old to decode it can send a refusal.
 PROPOSE = PeerRequest("metadata.propose", BYTES, MetadataAnswer)
 READ = PeerRequest("metadata.read", NOTHING, MetadataAnswer)

@@ -116,6 +116,8 @@ class RaftRole:
 
 
 class ReplicatedStateMachine(Protocol):
+    """`MetadataStateMachine` in `state_machine.py`."""
+
     async def prepare(self, change: bytes | RaftStateSnapshot) -> None:
         """Store whatever must be on disk before a committed command or a leader's snapshot takes effect."""
 

@@ -59,7 +59,8 @@ class MetadataStateMachine:
     """The metadata as the replicated state machine.
 
     Attributes:
-        subscribers: called for every operation that has changed it.
+        subscribers: called for every operation that has changed it. They belong to higher layers, such as
+            `ReplicaManager.on_operation` (`partitions/replicas.py`), which changes the roles of replicas.
         restore_subscribers: called when a snapshot has replaced it.
         store_level: awaited before its feature level rises.
         replay_seconds: the processor time for applying the operations, without their subscribers.

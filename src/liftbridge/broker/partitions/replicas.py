@@ -92,7 +92,7 @@ class ReplicaManager:
         self._tasks = tasks
         self._jobs = jobs
         self._paths = publisher.paths
-        self._published = publisher.published
+        self._publisher = publisher
         self._local: dict[uuid.UUID, LocalStream] = {}
         self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
         self._files = ReplicaDirectoryManager(
@@ -443,6 +443,6 @@ class ReplicaManager:
         """
         with trio.move_on_after(DRAIN_TIMEOUT):
             with contextlib.suppress(NatsUnavailableError):
-                await self._published()
+                await self._publisher.published()
             with contextlib.suppress(NatsUnavailableError):
                 await self._dependencies.ingest.connection.flush()

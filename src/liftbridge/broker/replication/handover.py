@@ -6,7 +6,7 @@ acks then wait for the commit, and it goes on leading until its successor has al
 
 | the leader | who hands over | and then |
 |---|---|---|
-| is asked to, or is impaired | `leadership_transfer.py`, `stepping_aside.py` | names a successor |
+| is asked to, or is impaired | `leadership_transfer.py`, `failover/stepping_aside.py` | names a successor |
 | is stopping | `failover/shutdown.py` | names successors, and is drained of the rest |
 | has a stuck disk or a failed journal | `failover/service.py` | lets its session expire |
 | has a failed log, or a task that has raised | `offline_role.py` | withdraws the replica |

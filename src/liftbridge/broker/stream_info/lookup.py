@@ -31,12 +31,12 @@ class PartitionLookup:
     def __init__(self, services: ServiceRegistry) -> None:
         self._controller = services[ClusterService].controller
         self._replicas = services[PartitionService].replicas
-        self._fitness = services[HealthService]
+        self._health = services[HealthService]
 
     def refuse_if_cut_off(self) -> None:
         """Raise UNAVAILABLE if this server has lost the majority, and so may have been replaced."""
-        if self._fitness.cut_off is not None:
-            raise rpc_error(Reason.UNAVAILABLE, str(self._fitness.cut_off))
+        if self._health.cut_off is not None:
+            raise rpc_error(Reason.UNAVAILABLE, str(self._health.cut_off))
 
     async def catch_up(self) -> None:
         doubt = "this server cannot tell whether the stream or partition exists"

@@ -42,7 +42,7 @@ class MetadataHandler:
     ) -> None:
         self._controller = services[ClusterService].controller
         self._replicas = services[PartitionService].replicas
-        self._fitness = services[HealthService]
+        self._health = services[HealthService]
         self._lookup = lookup
         self._responses = responses
         self._forwarder = forwarder
@@ -67,7 +67,7 @@ class MetadataHandler:
         operators can inspect a server without a majority.
         """
         names = [name for name in request.streams if name != CURSORS_STREAM]
-        if self._fitness.cut_off and (request.groups or not all(map(self._serves_stream, names))):
+        if self._health.cut_off and (request.groups or not all(map(self._serves_stream, names))):
             self._lookup.refuse_if_cut_off()
         if any(name not in self._controller.state.streams for name in names):
             await self._lookup.catch_up()

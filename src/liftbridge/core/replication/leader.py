@@ -216,7 +216,10 @@ class LeaderStateMachine(LeaderStateMachineBase):
     # -- handing over
 
     def begin_handover(self) -> None:
-        """Let LEADER acks wait for the commit, until each call is matched by one of `end_handover`."""
+        """Let LEADER acks wait for the commit, until each call is matched by one of `end_handover`.
+
+        `acks` in the base class (`native/replication/leader.pxi`) holds them back.
+        """
         self._handovers += 1
 
     def end_handover(self) -> None:

@@ -26,9 +26,7 @@ from liftbridge.broker.cluster.health.sessions import HEARTBEAT, BrokerSessionMa
 from liftbridge.broker.cluster.local_partitions import LocalPartitions
 from liftbridge.broker.cluster.registration import BrokerRegistrationTask
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.metadata.forwarding import (
-    BrokerRequestSender,
-)
+from liftbridge.broker.metadata.forwarding import BrokerRequestSender
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import NoResponse
@@ -112,18 +110,15 @@ class HeartbeatSender:
     async def run(self) -> None:
         """Send heartbeats until cancelled."""
         async with trio.open_nursery() as nursery:
-            await self._send_heartbeats(nursery)
-
-    async def _send_heartbeats(self, nursery: trio.Nursery) -> None:
-        while True:
-            self._sessions.heartbeat_due = trio.Event()
-            if self.active or self._is_leaving or self._partitions.are_proven_complete():
-                await self._send_heartbeat(nursery)
-                interval = self._timeouts.heartbeat_interval
-            else:
-                interval = PROOF_POLL_INTERVAL
-            with trio.move_on_at(next_check(interval)):
-                await self._sessions.heartbeat_due.wait()
+            while True:
+                self._sessions.heartbeat_due = trio.Event()
+                if self.active or self._is_leaving or self._partitions.are_proven_complete():
+                    await self._send_heartbeat(nursery)
+                    interval = self._timeouts.heartbeat_interval
+                else:
+                    interval = PROOF_POLL_INTERVAL
+                with trio.move_on_at(next_check(interval)):
+                    await self._sessions.heartbeat_due.wait()
 
     async def _send_heartbeat(self, nursery: trio.Nursery) -> None:
         epoch = self._registration.epoch

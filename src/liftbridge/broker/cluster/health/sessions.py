@@ -31,9 +31,7 @@ import trio
 
 from liftbridge.broker.cluster.local_partitions import LocalPartitions
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.metadata.forwarding import (
-    controller_answer,
-)
+from liftbridge.broker.metadata.forwarding import controller_answer
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, TooManyWaitersError
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.timeouts import FailureDetectionTimeouts

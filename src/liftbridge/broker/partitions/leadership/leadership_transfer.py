@@ -7,7 +7,11 @@ The leader does this itself, for a batch of partitions at a time, because only i
    later ones the new leader, so the order of each publisher is preserved.
 3. The leader stops storing messages, and waits until all stored ones are committed and acked.
 4. The leader proposes its successor to the controller, and holds messages that arrive in the meantime for
-   that successor (`held_messages.py`).
+   that successor (`broker/replication/held_messages.py`).
+
+When a server applies that change, `ReplicaManager.on_operation` (`partitions/replicas.py`) ends or begins its
+replica's leadership, and `LaneSupervisor` (`publishing/supervisor.py`) directs its publishers to the
+successor.
 
 A stopping leader cuts step 3 short, and an impaired one skips it, because a commit would wait for its disk or
 its network. Servers then resend the messages that have no ack.
@@ -45,6 +49,7 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
+from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replicas import ReplicaManager
@@ -96,7 +101,6 @@ class LeadershipTransfer:
 
     Arguments:
         led: the followers of the partitions that this server leads.
-        published: waits until NATS has everything that clients have published through this server.
         ingest: the connection that delivers messages to partitions.
     """
 
@@ -107,7 +111,7 @@ class LeadershipTransfer:
         standbys: StandbyCoordinator,
         led: Mapping[PartitionKey, PartitionFollowerTracker],
         held_messages: HeldMessageBuffer,
-        published: Callable[[], Awaitable[None]],
+        publisher: NatsPublisher,
         ingest: NatsConnection,
         requests: RequestRouter,
         chooser: SuccessorChooser,
@@ -118,7 +122,7 @@ class LeadershipTransfer:
         self._standbys = standbys
         self._led = led
         self._held_messages = held_messages
-        self._published = published
+        self._publisher = publisher
         self._ingest = ingest
         self._requests = requests
         self._turn = trio.Lock()
@@ -330,7 +334,7 @@ class LeadershipTransfer:
         if message.move not in self._finished:
             self._replicas.routes.block_clients(map(decode_key, message.partitions))
             with suppress(NatsUnavailableError):
-                await self._published()
+                await self._publisher.published()
 
     async def _answer_resume(self, message: internal_pb2.PartitionsMoving) -> None:
         self._finished.append(message.move)

@@ -56,14 +56,11 @@ class LeadershipService(BaseServerService):
             self.standbys,
             replicator.led,
             replication.held_messages,
-            partitions.publisher.published,
+            partitions.publisher,
             services[ConnectionService].streams,
             cluster.requests,
-            SuccessorChooser(controller, replicas, replication.repairer, cluster.requests, self._is_yielding),
+            SuccessorChooser(cluster, replicas, replication.repairer),
         )
-
-    def _is_yielding(self) -> bool:
-        return not self._cluster.is_running or not self._cluster.health.duties.takes_leaderships
 
     async def start(self) -> None:
         self.tasks.start_soon(retrying, "standby", self.standbys.run)

@@ -16,14 +16,14 @@ Tests: tests/virtual/test_virtual_refilling.py.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
-from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.broker.replication.replica import key_of
-from liftbridge.broker.requests import Codec, PeerRequest, RequestRouter, answered
+from liftbridge.broker.requests import Codec, PeerRequest, answered
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
@@ -45,23 +45,18 @@ ANSWER_TIMEOUT = 0.2
 
 
 class SuccessorChooser:
-    """Both sides of the question. `is_yielding` returns whether this server declines leaderships."""
+    """Asks the replicas of a partition how complete their logs are, and answers that for this server."""
 
     def __init__(
-        self,
-        controller: MetadataController,
-        replicas: ReplicaManager,
-        repairer: DamagedLogRepairer,
-        requests: RequestRouter,
-        is_yielding: Callable[[], bool],
+        self, cluster: ClusterMember, replicas: ReplicaManager, repairer: DamagedLogRepairer
     ) -> None:
-        self._state = controller.state
-        self._own = controller.broker
+        self._cluster = cluster
+        self._state = cluster.controller.state
+        self._own = cluster.controller.broker
         self._replicas = replicas
         self._repairer = repairer
-        self._requests = requests
-        self._is_yielding = is_yielding
-        requests.serve(MISSING_OFFSETS, self._answer)
+        self._requests = cluster.requests
+        cluster.requests.serve(MISSING_OFFSETS, self._answer)
 
     def incomplete_leaderships(self) -> list[LeaderChange]:
         """Return a change to this server for each partition that it leads with holes, for `revise`."""
@@ -112,9 +107,9 @@ class SuccessorChooser:
         return [proposed, own, *others] if own in staying else [proposed, *others, own]
 
     async def _answer(self, question: internal_pb2.PartitionsMoving) -> Sequence[int]:
-        is_yielding = self._is_yielding()
+        takes_leaderships = self._cluster.is_running and self._cluster.health.duties.takes_leaderships
         return [
-            CANNOT_LEAD if is_yielding else self._missing(decode_key(encoded))
+            self._missing(decode_key(encoded)) if takes_leaderships else CANNOT_LEAD
             for encoded in question.partitions
         ]
 

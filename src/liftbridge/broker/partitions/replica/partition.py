@@ -65,7 +65,7 @@ class PartitionReplica:
         serves_as_leader: whether it leads with an open log, even if the partition is paused.
         is_final: whether the log will not grow any more. A mirror is read-only for publishers, but grows.
         space: the disk space monitor. Messages are refused while space is low. None disables the check.
-        changed: called when `worst_problem` changes or `ready` is set.
+        changed: `PublishRoutes.on_replica_changed`, called when `worst_problem` changes or `ready` is set.
         counts: counters of received messages. They carry over when a paused partition is resumed.
 
     Attributes:

@@ -1,6 +1,7 @@
 """Changes the state and the role of a replica, when the metadata changes or its log fails.
 
-This module does what must happen synchronously: it ends the role. The task of the replica (`lifecycle.py`)
+`ReplicaManager` (`partitions/replicas.py`) calls `apply_metadata` while an operation is applied. This module
+does what must happen synchronously: it ends the role. The task of the replica (`partitions/lifecycle.py`)
 does the rest, and calls `begin_role` for the next one.
 
 Invariants:
