@@ -82,6 +82,7 @@ async def test_impaired_leader_leaves_says_why_and_returns(cluster, fault, role)
         label = {"disk_slow": "slow_disk", "disk_full": "cannot_store", "network_slow": "slow_network"}[fault]
         assert await listed(client, victim, terminal=True) == ("impaired", label)
         assert await listed(client, victim, terminal=False) == ("active", label)
+        assert f'liftbridge_impaired{{cause="{label}"}} 1' in cluster.metrics(victim)
         assert cluster.readiness(victim).ready == (fault != "disk_full")
         cluster.disks[victim].repair()
         cluster.network.delay(victim, others, 0)
