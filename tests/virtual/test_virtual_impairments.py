@@ -50,11 +50,11 @@ async def causes_of(client, name):
 
 
 async def listed(client, name, *, terminal):
-    """Return the state and the impairment that `cluster brokers` prints for a server."""
+    """Return the state that `cluster brokers` prints for a server."""
     output = Mock(terminal=terminal)
     await status.brokers(Namespace(), client, output)
     (row,) = (each for each in output.table.call_args.args[1] if each[0] == name)
-    return row[3], row[-1]
+    return row[3]
 
 
 @pytest.mark.parametrize(
@@ -80,8 +80,8 @@ async def test_impaired_leader_leaves_says_why_and_returns(cluster, fault, role)
         assert await controller_of(client) != victim
         assert (causes := await causes_of(client, victim)) == [fault], causes
         label = {"disk_slow": "slow_disk", "disk_full": "cannot_store", "network_slow": "slow_network"}[fault]
-        assert await listed(client, victim, terminal=True) == ("impaired", label)
-        assert await listed(client, victim, terminal=False) == ("active", label)
+        assert await listed(client, victim, terminal=True) == f"impaired ({label})"
+        assert await listed(client, victim, terminal=False) == "active"
         assert f'liftbridge_impaired{{cause="{label}"}} 1' in cluster.metrics(victim)
         assert cluster.readiness(victim).ready == (fault != "disk_full")
         cluster.disks[victim].repair()
@@ -89,7 +89,7 @@ async def test_impaired_leader_leaves_says_why_and_returns(cluster, fault, role)
         with within(15, f"{victim} is back"):
             await wait_in_sync(client, *cluster.names)
         assert await causes_of(client, victim) == []
-        assert await listed(client, victim, terminal=True) == ("active", "-")
+        assert await listed(client, victim, terminal=True) == "active"
         tasks.cancel_scope.cancel()
     assert (await read_all(cluster))[: len(acked)] == acked
 

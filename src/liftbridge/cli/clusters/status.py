@@ -63,18 +63,17 @@ async def brokers(options: argparse.Namespace, client: lc.Client, output: Comman
             "decides" if broker.controller else "votes" if broker.votes else "follows",
             broker.feature_level,
             *_disk_cells(broker.disk, terminal=output.terminal),
-            broker.impairment or "-",
         )
         for broker in found
     ]
     headings = ("SERVER", "ADDRESS", "ZONE", "STATE", "PARTITIONS", "LEADS", "METADATA", "LEVEL")
-    output.table((*headings, "FREE", "TREND", "FULL", "IMPAIRMENT"), rows)
+    output.table((*headings, "FREE", "TREND", "FULL"), rows)
 
 
 def _state_cell(broker: BrokerStatus, *, terminal: bool) -> str:
     """Return the state of a server. Programs that read a pipe rely on an impaired one being `active`."""
     is_impaired = broker.state is lc.BrokerState.ACTIVE and broker.impairment
-    return "impaired" if terminal and is_impaired else broker.state.value
+    return f"impaired ({broker.impairment})" if terminal and is_impaired else broker.state.value
 
 
 def _disk_cells(disk: DiskSpace | None, *, terminal: bool) -> tuple[object, ...]:
