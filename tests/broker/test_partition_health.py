@@ -139,7 +139,7 @@ async def test_outdated_log_is_replaced_as_soon_as_the_replica_has_left_the_isr(
         assert await leader.publish(b"before") == 0
         partition, log = follower.partition, follower.partition.log
         partition.replica_log.outdated = True
-        partition.roles.take_offline(
+        partition.take_offline(
             PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, "its log is an old copy", reads=False)
         )
         await until_async(

@@ -29,8 +29,8 @@ ACKED_MESSAGES = (
         "failed-log-keeps-its-tail",
         [
             Edit(
-                "broker/partitions/replica/role_switcher.py",
-                "partition.leader_role.hand_over_followers()",
+                "broker/partitions/replica/partition.py",
+                "self.leader_role.hand_over_followers()",
                 "None",
             )
         ],

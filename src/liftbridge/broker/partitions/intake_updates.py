@@ -9,6 +9,7 @@ import uuid
 from collections.abc import Iterable, Mapping
 
 from liftbridge.broker.partitions.local_stream import LocalStream
+from liftbridge.broker.partitions.replica import intake_events
 from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.runner import ReplicaNursery
 from liftbridge.broker.time_slices import in_slices
@@ -41,7 +42,7 @@ class IntakeUpdater:
         for local in self._local.values():
             for partition in local.running.values():
                 with contained("standby", partition):
-                    partition.intake.interrupt(covered_until, was_silent=was_silent)
+                    intake_events.interrupt(partition.intake, covered_until, was_silent=was_silent)
 
     def update_soon(self, names: Iterable[str]) -> None:
         """Let the replicas of some streams decide anew which messages nobody will retry for them."""
@@ -63,7 +64,7 @@ class IntakeUpdater:
         ]
         async for partition in in_slices(partitions):
             with contained("standby", partition):
-                partition.intake.apply_settings()
+                intake_events.apply_settings(partition.intake)
 
     def forget_stream(self, stream_id: uuid.UUID, name: str) -> None:
         """Forget the gaps of a deleted stream."""

@@ -1,9 +1,9 @@
 """The task of a replica: it opens the log, leads or follows, retries after a failure, and closes the log.
 
-`replica/role_switcher.py` ends a role at the moment at which the metadata changes or the log fails,
-so fencing never waits for this task. Ending a role cancels its nursery. The task then waits for everything
-that ran in that nursery, and begins the role that the metadata assigns at that point. Incoming messages do
-not wake the task.
+A role ends at the moment at which the metadata changes (`replica/role_switcher.py`) or the log fails
+(`PartitionReplica.take_offline`), so fencing never waits for this task. Ending a role cancels its nursery.
+The task then waits for everything that ran in that nursery, and begins the role that the metadata assigns at
+that point. Incoming messages do not wake the task.
 
 Invariants:
 - Only this task opens and closes the log, and only it begins to lead or to follow.
@@ -35,7 +35,7 @@ from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds
 from liftbridge.broker.partitions.leadership.standby_recovery import StandbyRestorer
 from liftbridge.broker.partitions.leadership.takeover import Takeover
 from liftbridge.broker.partitions.maintenance.jobs import MaintenanceJobs
-from liftbridge.broker.partitions.replica import candidacy
+from liftbridge.broker.partitions.replica import candidacy, intake_events, leader_intake, role_switcher
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.offline_role import OfflineRole
@@ -112,7 +112,7 @@ class ReplicaLifecycle:
                         continue
                     if partition.is_named_leader:
                         await self._held_messages.finish(key_of(partition))
-                    if (role := partition.roles.begin_role()) is not None:
+                    if (role := role_switcher.begin_role(partition)) is not None:
                         async with trio.open_nursery() as role.nursery:
                             if isinstance(role, LeaderRole):
                                 await self._lead(partition, role)
@@ -148,7 +148,7 @@ class ReplicaLifecycle:
             offline = partition.offline_role
             same_disk = offline is not None and offline.problem.cause is PartitionProblemCause.WRITE_FAILED
             cause = PartitionProblemCause.WRITE_FAILED if same_disk else PartitionProblemCause.LOG_UNREADABLE
-            partition.roles.take_offline(log_problem(f"the log cannot be opened: {error}", error, cause))
+            partition.take_offline(log_problem(f"the log cannot be opened: {error}", error, cause))
             return False
         partition.was_opened = True
         if replica_log.log.truncated_bytes:
@@ -160,7 +160,7 @@ class ReplicaLifecycle:
             )
         if partition.is_named_leader and replica_log.verdict.duty is Duty.STEP_DOWN:
             reason = "the end of its log is damaged, so its leader epoch has to end"
-            partition.roles.take_offline(
+            partition.take_offline(
                 PartitionHealthProblem(PartitionProblemCause.LOG_UNREADABLE, reason, reads=False)
             )
             return False
@@ -195,15 +195,15 @@ class ReplicaLifecycle:
         if partition.subscribes_to_nats:
             await Takeover(partition, role, self._restorer).run()
         elif not role.ended:
-            partition.intake.leader.lead_without_nats(role.committer)
-        if partition.roles.is_resumed and not role.ended:
+            leader_intake.lead_without_nats(partition.intake, role.committer)
+        if partition.is_resumed and not role.ended:
             # The pause may have outlasted a restart, after which the cleaner needs an interval to get here.
-            partition.roles.is_resumed = False
+            partition.is_resumed = False
             await self._jobs.cleaner.remove_now(partition)
         if role.ended:
             return
         partition.replica_log.active_at = time.monotonic()
-        partition.roles.transition(ReplicaEvent.LEADS)
+        partition.transition(ReplicaEvent.LEADS)
         if partition.state is ReplicaState.LEADING and partition.subscribes_to_nats:
             text = "%s leads at offset %d on subject %s"
             end = partition.log.next_offset
@@ -286,7 +286,7 @@ class ReplicaLifecycle:
             candidacy.withdraw(partition.replica_log, lost=offline.is_lost)
             return
         replica_log.on_messages_changed()
-        partition.roles.on_reopened()
+        partition.on_reopened()
         end = replica_log.log.next_offset
         logger.warning("%s works again, at offset %d; the problem was: %s", partition, end, failure.reason)
 
@@ -350,21 +350,21 @@ class ReplicaLifecycle:
                 partition.leader_role.close()
             else:
                 partition.replica_log.role.end()
-                partition.intake.close()
+                intake_events.close(partition.intake)
         try:
             await partition.replica_log.close_log()
         except Exception as error:
             partition.replica_log.report_if_unexpected("replica", error)
             if partition.leader_role is not None:
                 reason = f"the log could not be closed: {error}"
-                partition.roles.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))
+                partition.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))
             elif partition.offline_role is None:  # an offline replica has already logged its failure
                 logger.warning("%s: the log could not be closed: %s", partition, error)
         with contained("replica", partition):
             if partition.leader_role is not None:
                 partition.leader_role.on_closed(paused=partition.state is ReplicaState.PAUSED)
             partition.record_commit()
-        partition.roles.transition(ReplicaEvent.CLOSED, ReplicaRole())
+        partition.transition(ReplicaEvent.CLOSED, ReplicaRole())
         if partition.state is ReplicaState.PAUSED:
             partition.replica_log.release()
         partition.closed = True

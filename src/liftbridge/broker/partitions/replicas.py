@@ -39,7 +39,7 @@ from liftbridge.broker.partitions.local_stream import LocalStream
 from liftbridge.broker.partitions.maintenance.jobs import MaintenanceJobs
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.partitions.removal import ReplicaRemover
-from liftbridge.broker.partitions.replica import candidacy
+from liftbridge.broker.partitions.replica import candidacy, role_switcher
 from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
@@ -289,7 +289,7 @@ class ReplicaManager:
         self._intakes.update_soon(neighbours)
         self._intakes.forget_stream(stream_id, local.name.decode())
         for partition in local.partitions.values():
-            partition.roles.mark_deleted()
+            role_switcher.mark_deleted(partition)
             self._jobs.cleaner.discard(partition)
         self._tasks.spawn(partial(self.remover.remove_stream, stream_id, known))
 
@@ -373,13 +373,15 @@ class ReplicaManager:
                 leads_alone = partition.is_named_leader and candidacy.may_keep_leading(
                     partition.replica_log, metadata
                 )
-                partition.roles.apply_metadata(stream, metadata, self._leads(metadata) or leads_alone)
+                role_switcher.apply_metadata(
+                    partition, stream, metadata, self._leads(metadata) or leads_alone
+                )
                 if (
                     stream.settings != before.settings
                     or stream.key_fence != before.key_fence
                     or stream.partition_subjects(0) != before.partition_subjects(0)
                 ):
-                    partition.roles.apply_settings(settings)
+                    role_switcher.apply_settings(partition, settings)
                     self._jobs.cleaner.clean_soon(partition)
                 if metadata.purged != purged:
                     self._jobs.cleaner.clean_soon(partition)
@@ -395,7 +397,8 @@ class ReplicaManager:
                 and not local.has(running)
                 and not self._leads(metadata)
             ):
-                running.roles.step_down()  # the replica object from before a pause is still draining messages
+                # The replica object from before a pause is still draining messages.
+                role_switcher.step_down(running)
             self.routes.mark(stream, metadata)
         if pausing:
             self._tasks.spawn(partial(self._pause, pausing))
@@ -412,7 +415,7 @@ class ReplicaManager:
     ) -> None:
         """Stop a replica that was moved to another broker, and remove its files in the background."""
         del local.partitions[metadata.id]
-        partition.roles.mark_moved(stream, metadata)
+        role_switcher.mark_moved(partition, stream, metadata)
         self._jobs.cleaner.discard(partition)
         self.remover.remove_replica(local, stream, metadata)
 

@@ -117,7 +117,7 @@ class ReplicaRunner:
         )
         if previous is not None:
             partition.replica_log.received = previous.replica_log.received
-            partition.roles.is_resumed = not metadata.paused
+            partition.is_resumed = not metadata.paused
             self._cleaner.discard(previous)
             if replicates_only:
                 partition.replica_log.continue_after(previous.replica_log)

@@ -50,6 +50,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
+from liftbridge.broker.partitions.replica import leader_intake
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replicas import ReplicaManager
@@ -275,7 +276,7 @@ class LeadershipTransfer:
                         await self._propose_successors(changes, propose)
                 finally:
                     for _, intake in held:
-                        intake.leader.resume()
+                        leader_intake.resume(intake)
 
     async def _propose_successors(self, changes: Sequence[LeaderChange], propose: _Propose) -> None:
         """Propose the changes that lose no acked message, and wait until the successors have taken over."""
@@ -303,7 +304,7 @@ class LeadershipTransfer:
             partition is None
             or role is None
             or role.followers is None
-            or not partition.intake.leader.begin_transfer()
+            or not leader_intake.begin_transfer(partition.intake)
         ):
             return None
         return role, partition.intake

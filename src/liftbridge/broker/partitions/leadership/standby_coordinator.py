@@ -31,6 +31,7 @@ from liftbridge.broker.partitions.leadership.standby_recovery import (
     StandbyRestorer,
     describe,
 )
+from liftbridge.broker.partitions.replica import leader_intake, listener
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
 from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
@@ -160,7 +161,7 @@ class StandbyCoordinator:
         """Make leaders fetch their messages from a listener, because a migration reorders their own."""
         for intake in self.intakes.watched:
             if intake.state is IntakeState.STORING and intake.standby and intake.standby.complete_listeners:
-                intake.leader.fall_behind()
+                leader_intake.fall_behind(intake)
 
     async def _update_intakes(self) -> None:
         """Update the watched intakes and queue their announcements. This does not wait for NATS."""
@@ -175,7 +176,7 @@ class StandbyCoordinator:
                 if is_due and intake.take_announcement() and len(stream.partitions) > 1:
                     announced.add(stream.stream_id)
                 _update(intake)
-                if intake.listener.may_listen:
+                if listener.may_listen(intake):
                     subjects.update(stream.partition_subjects(intake.replica.metadata.id))
                 if intake.standby is None and intake.coverage.open is None:
                     self.intakes.watched.pop(intake, None)
@@ -402,9 +403,9 @@ def _update(intake: NatsIntake) -> None:
     role = intake.replica.role
     standby = intake.standby
     if isinstance(role, FollowerRole):
-        intake.listener.listen()
+        listener.listen(intake)
     elif isinstance(role, LeaderRole):
-        intake.leader.set_write_problem(role.write_problem)
+        leader_intake.set_write_problem(intake, role.write_problem)
         intake.end_gap_if_covered(role.write_problem)
     is_storing = intake.state is IntakeState.STORING
     if intake.gets_no_ack and (is_storing or not intake.has_listeners):  # otherwise a listener may fill it

@@ -23,6 +23,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.partitions.replica import leader_intake
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.standby import Standby
@@ -69,7 +70,7 @@ class StandbyRestorer:
         connection = intake.replica.services.ingest.connection
         if not isinstance(role, LeaderRole):
             return
-        intake.leader.set_write_problem(role.write_problem)
+        leader_intake.set_write_problem(intake, role.write_problem)
         is_possible = (
             connection.is_intact and not connection.links.is_migrating and intake not in self._running
         )
@@ -144,7 +145,7 @@ class StandbyRecovery:
             intake.coverage.discard()
         if standby.has_overflowed:
             intake.begin_gap(standby.held_since, NO_MEMORY)
-        intake.leader.recovered()
+        leader_intake.recovered(intake)
         if count := self._replica.log.next_offset - first:
             self._replica.services.role_changes.info("%s has stored %d held messages", self._replica, count)
 

@@ -17,6 +17,7 @@ import trio
 
 from liftbridge.broker.partitions.leadership.standby_recovery import StandbyRestorer
 from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP
+from liftbridge.broker.partitions.replica import leader_intake
 from liftbridge.broker.partitions.replica.coverage import DEAD_MEMBER_NS
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
@@ -46,8 +47,8 @@ class Takeover:
         self._connection = self._replica.services.ingest.connection
         self._key = key_of(partition)
         self._was_readonly = partition.metadata.readonly
-        self._previous = partition.roles.predecessor
-        partition.roles.predecessor = ""
+        self._previous = partition.predecessor
+        partition.predecessor = ""
 
     async def run(self) -> None:
         """Take over. If the role ends meanwhile, the predecessor's messages go to the next leader."""
@@ -72,7 +73,7 @@ class Takeover:
         if not plan.is_covered:
             self._begin_gap(since, predecessor)
         try:
-            await intake.leader.start(role.committer, plan.start, group)
+            await leader_intake.start(intake, role.committer, plan.start, group)
             if plan.takes and plan.start is IntakeEvent.START_MERGE:
                 # NATS needs time to learn of new subscriptions. A complete standby has had them for longer.
                 await trio.sleep(0 if self._is_complete else USUAL_SKEW)
@@ -96,7 +97,7 @@ class Takeover:
                     plan.start is IntakeEvent.START and self._connection.interruptions != interruptions
                 ):
                     intake.leave_queue_group()
-                intake.leader.started(held, is_whole=is_whole)
+                leader_intake.started(intake, held, is_whole=is_whole)
         await self._restorer.restore(intake)
 
     def _covered_until(self) -> int:
@@ -146,7 +147,7 @@ class Takeover:
             return Predecessor.JOINABLE, offer.group
         # If the previous leader's log is longer than ours, its extra messages must be stored before the ones
         # that it holds, and only a listener can supply them.
-        if not intake.registry.may_listen or (intake.has_listeners and offer.next_offset > log.next_offset):
+        if not intake.is_listening_enabled or (intake.has_listeners and offer.next_offset > log.next_offset):
             return Predecessor.GONE, ""
         await self._restorer.nats_paths.drain.ask()
         return Predecessor.SEPARATE, ""

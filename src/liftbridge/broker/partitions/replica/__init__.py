@@ -2,5 +2,5 @@
 
 `partition.py` has its state and `replica_log.py` its log. At any time it has one role (`role.py`), which
 works on the log, and one intake (`nats_intake.py`), which receives its messages from NATS.
-`role_switcher.py` changes the state and the role.
+`role_switcher.py` decides on the role, from the metadata.
 """

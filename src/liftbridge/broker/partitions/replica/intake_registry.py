@@ -1,17 +1,14 @@
-"""What the NATS intakes (`nats_intake.py`) of all replicas on a server share."""
+"""Creates the NATS intakes (`nats_intake.py`) of a server, and knows which of them have to be polled."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
 from liftbridge.broker.partitions.nats.shared_subscriptions import SharedSubscriptions
+from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
+from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.native._wire import StandbyMemory
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.util.wakeup import Wakeup
-
-if TYPE_CHECKING:
-    from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 
 # After a change, the coordinator runs this many rounds in quick succession, which is enough for an alignment.
 QUICK_ROUNDS = 6
@@ -30,16 +27,21 @@ class IntakeRegistry:
 
     def __init__(self, max_bytes: int, connection: NatsConnection, gaps: GapRecorder) -> None:
         self.memory = StandbyMemory(max_bytes)
-        self.shared = SharedSubscriptions(connection, is_enabled=self.may_listen)
+        self.shared = SharedSubscriptions(connection, is_enabled=max_bytes > 0)
         self.gaps = gaps
         self.watched: dict[NatsIntake, None] = {}
         self.quick_rounds = 0
         self.wakeup = Wakeup()
+        self._watch_callback = self._watch  # one bound method for all intakes
 
-    @property
-    def may_listen(self) -> bool:
-        """Whether the configuration allows followers to listen."""
-        return self.memory.limit > 0
+    def create(self, replica: ReplicaLog, *, is_first: bool) -> NatsIntake:
+        return NatsIntake(
+            replica, self.shared, self.gaps, self.memory, self._watch_callback, is_first=is_first
+        )
+
+    def _watch(self, intake: NatsIntake) -> None:
+        self.watched[intake] = None
+        self.poll_soon()
 
     def poll_soon(self) -> None:
         self.quick_rounds = QUICK_ROUNDS

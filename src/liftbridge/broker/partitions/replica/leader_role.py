@@ -35,6 +35,7 @@ from liftbridge.broker.partition_health import (
     PartitionProblemCause,
     log_problem,
 )
+from liftbridge.broker.partitions.replica import intake_events, leader_intake
 from liftbridge.broker.partitions.replica.mirror_progress import MirrorProgress
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
@@ -161,7 +162,7 @@ class LeaderRole(ReplicaRole):
         if not self.ended and self._sink.checker.readonly != metadata.readonly:
             self.committer.append()
             if metadata.readonly:
-                self._intake.leader.store_held_now()
+                leader_intake.store_held_now(self._intake)
             if not self.ended:
                 self._set_readonly()
 
@@ -227,7 +228,7 @@ class LeaderRole(ReplicaRole):
         """Store what has arrived, before the log is closed."""
         super().end()
         self.committer.append()
-        self._intake.close()
+        intake_events.close(self._intake)
 
     def on_closed(self, *, paused: bool) -> None:
         """Commit the remaining messages, after the log has been synced and closed."""
@@ -320,7 +321,7 @@ class LeaderRole(ReplicaRole):
         self._discard_batch()
         self._replica.send_refusals(self._sink)
         if has_no_ack:
-            self._intake.leader.on_write_failed()
+            leader_intake.on_write_failed(self._intake)
         if self.acks_wait:  # the rest of a part may have been waiting only for this batch
             self.commit_stored()
 

@@ -1,8 +1,9 @@
 """The intake of a replica: the one owner of its NATS subscriptions, its standby and its open gap.
 
-`core/replication/nats_intake.py` has the states and their transitions. The replica and its roles report what
-happens to them. `leader_intake.py` has the steps of a leader and `listener.py` those of a follower, and
-`broker/partitions/leadership` drives the ones that involve other servers.
+`core/replication/nats_intake.py` has the states and their transitions. The modules that decide on a
+transition are above this one: `leader_intake.py` has the steps of a leader, `listener.py` those of a
+follower, and `intake_events.py` what can happen to either. `broker/partitions/leadership` drives the steps
+that involve other servers.
 
 Invariants:
 - Only `transition` changes the state, and the intake changes its sink only through `sink_director.py`.
@@ -14,13 +15,14 @@ Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cl
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import trio
 
+from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
-from liftbridge.broker.partitions.replica.coverage import CANNOT_WRITE, DEAD_MEMBER_NS, LOST_NATS, Coverage
-from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
-from liftbridge.broker.partitions.replica.leader_intake import LeaderIntake
-from liftbridge.broker.partitions.replica.listener import Listener
+from liftbridge.broker.partitions.nats.shared_subscriptions import SharedSubscriptions
+from liftbridge.broker.partitions.replica.coverage import CANNOT_WRITE, Coverage
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.sink_director import SinkDirector
 from liftbridge.broker.partitions.replica.standby import Standby
@@ -40,7 +42,7 @@ from liftbridge.core.replication.nats_intake import (
     after,
 )
 from liftbridge.log import ReceivedBatches
-from liftbridge.native._wire import PartitionSink
+from liftbridge.native._wire import PartitionSink, StandbyMemory
 from liftbridge.protocol.reasons import Reason
 
 # Followers stop listening once a stream has stored this many messages, divided among its partitions, since
@@ -56,44 +58,59 @@ _ONLY_FOLLOWER = (
 class NatsIntake:
     """What one replica does with the messages on its subjects.
 
+    Arguments:
+        shared, gaps, memory: belong to the server, whose `IntakeRegistry` creates the intakes.
+        watch: has the coordinator poll an intake soon.
+
     Attributes:
-        leader, listener: the steps that only a leader takes, and those that only a follower takes.
         director: has the sink, and passes held messages through it.
         standby: exists while the stream gets no-ack messages, and during a merge.
         is_first: whether this replica is about to be the first leader of a new, resumed or promoted
             partition.
         recovery_generation: increases when a recovery has to begin again.
+        listening_rules: those of `subscribing.py`, from when the replica began to listen.
     """
 
     __slots__ = (
         "_last_no_ack",
+        "_memory",
+        "_watch",
         "coverage",
         "director",
         "is_first",
         "is_storing",
-        "leader",
-        "listener",
+        "listening_rules",
         "recovery_generation",
-        "registry",
         "replica",
+        "shared",
         "standby",
         "state",
         "subscriptions",
     )
 
-    def __init__(self, replica: ReplicaLog, registry: IntakeRegistry, *, is_first: bool) -> None:
+    def __init__(
+        self,
+        replica: ReplicaLog,
+        shared: SharedSubscriptions,
+        gaps: GapRecorder,
+        memory: StandbyMemory,
+        watch: Callable[[NatsIntake], None],
+        *,
+        is_first: bool,
+    ) -> None:
         self.replica = replica
         self.state = IntakeState.IDLE
         self.is_storing = False  # caches `state is STORING`, which each batch checks
-        self.coverage = Coverage(replica, registry.gaps)
+        self.coverage = Coverage(replica, gaps)
         self.standby: Standby | None = None
         self.is_first = is_first
         self.recovery_generation = 0
-        self.registry = registry
+        self.listening_rules: tuple[object, ...] = ()
+        self.shared = shared
         self.subscriptions: NatsSubscriptions | None = None
         self.director = SinkDirector(self)
-        self.listener = Listener(self)
-        self.leader = LeaderIntake(self)
+        self._memory = memory
+        self._watch = watch
         self._last_no_ack = 0, 0.0  # the end of the log and the time, for `may_need_listeners`
 
     def __str__(self) -> str:
@@ -114,12 +131,17 @@ class NatsIntake:
         )
 
     @property
+    def is_listening_enabled(self) -> bool:
+        """Whether the configuration allows followers to listen."""
+        return self._memory.limit > 0
+
+    @property
     def has_listeners(self) -> bool:
         """Whether the partition's replicas listen. A listener that becomes the only replica continues."""
         metadata = self.replica.metadata
         is_replicated = len(metadata.replicas) > 1 or self.state is IntakeState.LISTENING
         is_excluded = metadata.readonly or metadata.paused or self.replica.stream.group
-        return self.gets_no_ack and is_replicated and not is_excluded and self.registry.may_listen
+        return self.gets_no_ack and is_replicated and not is_excluded and self.is_listening_enabled
 
     @property
     def is_subscribed(self) -> bool:
@@ -170,7 +192,7 @@ class NatsIntake:
             subscriptions.end()
             subscriptions = None
         if subscriptions is None:
-            subscriptions = self.registry.shared.create(
+            subscriptions = self.shared.create(
                 replica,
                 replica.services.spawn,
                 sink,
@@ -195,43 +217,6 @@ class NatsIntake:
         if self.standby is not None:
             self.standby.reset()
 
-    def update(self, *, follows: bool, is_named_leader: bool, is_usable: bool) -> None:
-        """Apply a change of the metadata, the settings or the replica's state.
-
-        `is_usable` is false if the log has failed or the replica has ended.
-        """
-        replica = self.replica
-        is_leader = replica.metadata.leader == replica.services.replicator.broker
-        self.is_first = is_leader and is_usable and (self.is_first or replica.stream.mirror is not None)
-        self.listener.update(is_usable=is_usable)
-        if not is_named_leader:
-            self._leave_gap()
-            if self.state is IntakeState.REFUSING:
-                self.unsubscribe()
-        if follows:
-            self.listener.listen()
-
-    def apply_settings(self) -> None:
-        """Apply changed subjects and settings of the stream, or of others that share its subjects."""
-        if self.listener.has_outdated_rules:
-            self.unsubscribe()
-            self.listener.listen()
-        elif self.subscriptions is not None:
-            adjust(self.replica, self.subscriptions)
-            self.report_subscription_errors()
-
-    def interrupt(self, since_ns: int, *, was_silent: bool) -> None:
-        """Handle the end of a link to NATS, which has delivered everything until `since_ns`."""
-        if self.state is IntakeState.LISTENING:
-            self.unsubscribe()
-            return
-        if self.state is not IntakeState.STARTING:  # otherwise the shared group prevents duplicates
-            self.leave_queue_group()
-        if self.state in LEADING and self.subscriptions is not None:
-            is_shared = was_silent and bool(self.replica.stream.group)
-            self.begin_gap(since_ns, LOST_NATS, lasts_ns=DEAD_MEMBER_NS if is_shared else 0)
-            self.leader.fall_behind()
-
     def leave_queue_group(self) -> None:
         """Move to a new queue group, because NATS may count a dead connection as a member of this one."""
         if self.subscriptions is not None:
@@ -247,19 +232,6 @@ class NatsIntake:
         if self.subscriptions is not None:
             await self.subscriptions.finish()
 
-    def close(self) -> None:
-        """Store what has arrived and unsubscribe, before the log is closed."""
-        if self.subscriptions is not None:
-            self.subscriptions.end()
-        if self.state is IntakeState.STARTING:
-            self.transition(IntakeEvent.STARTED)
-        self.leader.resume()
-        if self.coverage.open is None or not self.has_listeners:  # otherwise a listener has more messages
-            self.leader.store_held_now()
-        self._leave_gap()
-        self.unsubscribe()
-        self.deactivate()
-
     def on_messages(self) -> None:
         """Send the negative acks of a sink that belongs to no leader. The NATS connection calls this."""
         if self.director.sink is not None:
@@ -271,16 +243,21 @@ class NatsIntake:
         if subscriptions is not None and set_subscription_problems(self.replica, subscriptions):
             self.begin_gap(self.stored_until(), "NATS refused a subscription of its leader")
 
+    def reset_listening(self) -> None:
+        """Reset the standby when NATS refuses a subject or accepts it again. It is not aligned in between."""
+        if self.state is IntakeState.LISTENING and self.standby is not None:
+            self.standby.reset()
+            self.standby.state.follow(self.replica.metadata.leader_epoch)
+
     # -- no-ack messages and gaps ------------------------------------------------------------------------
 
     def watch(self) -> None:
         """Have the coordinator poll this intake soon."""
-        self.registry.watched[self] = None
-        self.registry.poll_soon()
+        self._watch(self)
 
     def ensure_standby(self) -> Standby:
         if self.standby is None:
-            self.standby = Standby(self.replica, self.registry.memory)
+            self.standby = Standby(self.replica, self._memory)
             self.watch()
         return self.standby
 
@@ -336,7 +313,7 @@ class NatsIntake:
         elif self.replica.services.ingest.connection.is_intact and not write_problem:
             self.end_gap("" if self.has_listeners else self.coverage.why_unheard())
 
-    def _leave_gap(self) -> None:
+    def leave_gap(self) -> None:
         """End the open gap of a former leader. With listeners, the next leader detects it instead."""
         if self.has_listeners:
             self.coverage.discard()

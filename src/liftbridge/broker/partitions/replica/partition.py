@@ -2,8 +2,8 @@
 
 The metadata decides whether a replica leads or follows, and `role_switcher.py` applies that. Its role
 (`role.py`) does the work: a leader stores messages from NATS and sends acks, a follower copies the leader's
-log. `state.py` lists the states and the transitions between them. This module answers what the rest of the
-server asks about a replica, and lets it wait for one.
+log. `state.py` lists the states and the transitions between them. This module carries those out, answers
+what the rest of the server asks about a replica, and lets it wait for one.
 
 A paused partition releases its log, its NATS subscription and its task. The object is never used again: a
 resume creates a new one for the same directory. A partition that is being paused still takes messages until
@@ -15,10 +15,13 @@ messages, and appears paused to the rest of the server.
 
 A failure affects one partition, and `worst_problem` has the reason. If the log is unusable, the partition is
 offline: another in-sync replica leads, and subscribers get an error.
+
+Invariant: only `transition` changes the state and the role. It wakes the tasks that wait for the partition.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -32,20 +35,21 @@ from liftbridge.broker.partition_health import (
     PartitionProblemCause,
     metadata_problem,
 )
+from liftbridge.broker.partitions.replica import candidacy, intake_events
 from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
 from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
-from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.offline_role import OfflineRole
 from liftbridge.broker.partitions.replica.problems import PartitionProblems
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies, ReplicaLog
-from liftbridge.broker.partitions.replica.role_switcher import RoleSwitcher
-from liftbridge.broker.partitions.replica.state import ENDED, ReplicaState
+from liftbridge.broker.partitions.replica.role import ReplicaRole
+from liftbridge.broker.partitions.replica.state import ENDED, ReplicaEvent, ReplicaState, after
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log.log import Log
 from liftbridge.native._wire import ReceiveCounters, message_prefix
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.wakeup import Wakeup
 
 __all__ = ["PartitionReplica", "ReplicaState"]
@@ -53,6 +57,8 @@ __all__ = ["PartitionReplica", "ReplicaState"]
 # All ready replicas share this event, to save memory.
 _READY = trio.Event()
 _READY.set()
+
+logger = logging.getLogger("liftbridge.partition")
 
 
 class PartitionReplica:
@@ -70,7 +76,6 @@ class PartitionReplica:
 
     Attributes:
         replica_log: the log and the current role.
-        roles: changes the state and the role.
         actual_state: like `state`, but it also shows what a replica with `replicates_only` is doing.
         waiters: the tasks that wait until messages are committed, or the state changes.
         task_wakeup: wakes the replica's task when the state, the settings or a health problem changes, and
@@ -82,6 +87,9 @@ class PartitionReplica:
         cut_off: why clients must use another server, as a phrase that follows the partition's name in an
             error. Empty if this server can serve them.
         may_be_stale: whether this server is cut off or impaired, or has no link to the leader.
+        predecessor: the previous leader, if it may have buffered messages for this replica during a transfer.
+        is_resumed: whether this object has replaced a paused one, and the first leader since has yet to
+            apply retention here.
         closing, closed: whether `stop` was called, and whether the task has closed the log since.
     """
 
@@ -96,13 +104,14 @@ class PartitionReplica:
         "intake",
         "is_final",
         "is_named_leader",
+        "is_resumed",
         "may_be_stale",
         "metadata",
+        "predecessor",
         "prefix",
         "ready",
         "replica_log",
         "replicates_only",
-        "roles",
         "serves_as_leader",
         "stream",
         "subscribers",
@@ -129,13 +138,12 @@ class PartitionReplica:
     ) -> None:
         self.stream = stream
         self.metadata = metadata
-        self.roles = RoleSwitcher(self)
         self.waiters = CommitWaiters()
         self._problems = PartitionProblems(
             services.ingest, space, metadata_problem(stream, metadata), self.on_problem_changed
         )
         self.replica_log = ReplicaLog(
-            self.roles.take_offline,
+            self.take_offline,
             self._problems,
             stream,
             metadata,
@@ -162,7 +170,9 @@ class PartitionReplica:
         self.cut_off = ""
         self.may_be_stale = False
         self.is_named_leader = is_named_leader
-        self.intake = NatsIntake(self.replica_log, intakes, is_first=is_new and is_named_leader)
+        self.predecessor = ""
+        self.is_resumed = False
+        self.intake = intakes.create(self.replica_log, is_first=is_new and is_named_leader)
         self.task_wakeup = Wakeup()
         self._changed = changed
         self._services = services
@@ -322,6 +332,62 @@ class PartitionReplica:
     def has_final_log(self) -> bool:
         """Return the value of `is_final` for the current metadata."""
         return self.replicates_only or (self.metadata.readonly and self.stream.mirror is None)
+
+    # -- transitions -------------------------------------------------------------------------------------
+
+    def transition(self, event: ReplicaEvent, role: ReplicaRole | None = None) -> None:
+        """Change the state according to `state.py`. A new role replaces the current one, which ends."""
+        before = self.actual_state
+        self.actual_state = after(self.actual_state, event)
+        self.serves_as_leader = self.actual_state is ReplicaState.LEADING
+        if before is not self.actual_state and self.actual_state is ReplicaState.OPENING:
+            self.clear_ready()
+        self.task_wakeup.wake()
+        if role is not None:
+            previous = self.replica_log.role
+            self.replica_log.role = role
+            previous.end()
+        self.update_intake()
+        self.waiters.wake()
+
+    def update_intake(self) -> None:
+        """Tell the intake about the current state, role and metadata."""
+        is_follower = isinstance(self.replica_log.role, FollowerRole)
+        intake_events.update(
+            self.intake,
+            follows=is_follower and self.actual_state is ReplicaState.FOLLOWING,
+            is_named_leader=self.is_named_leader,
+            is_usable=self.actual_state not in ENDED and self.offline_role is None,
+        )
+
+    def on_reopened(self) -> None:
+        """Leave the offline state. Messages are still refused until the next role subscribes."""
+        if self.actual_state is ReplicaState.OFFLINE:  # otherwise it was paused, moved or deleted
+            self.transition(ReplicaEvent.REOPENED, ReplicaRole())
+            self.on_problem_changed()
+
+    def take_offline(self, problem: PartitionHealthProblem) -> None:
+        """Mark the log as unusable: give up any leadership, and refuse messages until the log is reopened."""
+        if self.closing and self.actual_state in ENDED and self.leader_role is None:
+            return  # the replica is shutting down and no longer needs its log
+        offline = self.offline_role
+        if offline is None or offline.problem.reason != problem.reason:
+            logger.error("%s is offline: %s", self, problem)
+        if offline is not None:
+            offline.explain(problem)
+        else:
+            offline = OfflineRole(problem)
+            if self.leader_role is not None:
+                self.leader_role.stop(str(problem), Reason.UNKNOWN)
+                if not (offline.is_lost or self.closing):
+                    offline.followers = self.leader_role.hand_over_followers()
+            if self.stream.group:  # instead of refusing messages, so that NATS picks another stream
+                self.intake.unsubscribe()
+            self.transition(ReplicaEvent.FAILED, offline)
+            if offline.followers is None:  # otherwise the replica's task withdraws it after the handover
+                candidacy.withdraw(self.replica_log, lost=offline.is_lost)
+        self.intake.refuse_messages(Reason.UNKNOWN, str(offline.problem))
+        self.on_problem_changed()
 
     # -- problems ----------------------------------------------------------------------------------------
 

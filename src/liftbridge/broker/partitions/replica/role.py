@@ -13,7 +13,7 @@ A replica stores messages only while its role is `LeaderRole`, which `PartitionR
 The leader of a paused partition with several replicas has no NATS subscription, and so receives no messages.
 
 Invariants:
-- A partition has one role at a time, and only `RoleSwitcher.transition` replaces it. The previous role's
+- A partition has one role at a time, and only `PartitionReplica.transition` replaces it. The previous role's
   resources are released, and its tasks are cancelled.
 - A role that has ended stores nothing. The next role uses the log only after the previous role's
   tasks have finished.
