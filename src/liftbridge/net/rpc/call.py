@@ -274,7 +274,8 @@ class RpcMethodTable:
         """Return the status for a call of an unknown method."""
         if self.starting:
             return ErrorStatus(
-                Reason.UNAVAILABLE, f"this server is starting and has no {path} yet; try again"
+                Reason.UNAVAILABLE,
+                f"this server is starting and has no {path} yet; if that lasts, its log says why",
             )
         return ErrorStatus(Reason.UNIMPLEMENTED, f"{path} is not a method of this server")
 
