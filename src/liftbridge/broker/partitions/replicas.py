@@ -1,6 +1,7 @@
 """Starts and stops the replicas of this server according to the cluster metadata.
 
-The controller calls this module for every committed operation. At the start, all partitions in the metadata
+On every server, not only on the Raft leader, the local `MetadataController` calls
+`ReplicaManager.on_operation` for each operation that it applies. At the start, all partitions in the metadata
 are opened. `runner.py` creates the replicas and starts their tasks, `routes.py` tells publishers which
 partitions take messages, and `removal.py` deletes the files of replicas that are gone.
 
@@ -247,7 +248,7 @@ class ReplicaManager:
     # -- changes of the metadata -------------------------------------------------------------------------
 
     def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        """Handle an operation that the controller has applied."""
+        """Handle an operation that this server has applied."""
         if isinstance(operation, DeleteStreamOperation):
             assert isinstance(outcome, StreamRecord), outcome
             if outcome.stream_id in self._local:

@@ -15,7 +15,8 @@ A message reaches the client like this:
 The client's commit reaches the group's cursor like this:
 
 1. `ResponseQueue.take_commits` advances the `Position` of each committed partition, and sets `advanced`.
-2. That wakes `ConsumeCall._store_checkpoints`, which ends in `ClusterCalls.store_positions`.
+2. That wakes `ConsumeCall._store_checkpoints`, which calls `ClusterCalls.store_positions` and then pauses for
+   `CHECKPOINT_INTERVAL`, so the stored cursor lags behind the commits.
 3. `CursorBatchRouter` (`cursors/batches.py`) takes the positions to `CursorStore.set_all` on their leaders.
 
 Tests: tests/virtual/test_virtual_handovers.py, tests/virtual/test_virtual_slow_members.py,

@@ -9,12 +9,12 @@ The leader does this itself, for a batch of partitions at a time, because only i
 4. The leader proposes its successor to the controller, and holds messages that arrive in the meantime for
    that successor (`broker/replication/held_messages.py`).
 
-When a server applies that change, `ReplicaManager.on_operation` (`partitions/replicas.py`) ends or begins its
-replica's leadership, and `LaneSupervisor` (`publishing/supervisor.py`) directs its publishers to the
-successor.
+When a server applies that change, `ReplicaManager.on_operation` (`partitions/replicas.py`) ends its replica's
+old role, and the replica's task (`partitions/lifecycle.py`) begins the new one. `LaneSupervisor`
+(`publishing/supervisor.py`) directs the server's publishers to the successor.
 
-A stopping leader cuts step 3 short, and an impaired one skips it, because a commit would wait for its disk or
-its network. Servers then resend the messages that have no ack.
+A stopping leader cuts the wait in step 3 short. An impaired one stops storing but does not wait, because a
+commit would wait for its disk or its network. Servers then resend the messages that have no ack.
 
 Publishers only notice a delay. Programs that publish to NATS directly are not blocked. If the successor has
 been listening, their messages keep their order. Otherwise it joins the old leader's queue group for a few

@@ -1,7 +1,9 @@
 """Subscribes a new leader to NATS, and stores the messages that were published earlier before any new ones.
 
-`core/replication/nats_intake.py` has the plan for each case. `held_messages.py` describes the messages that
-the previous leader holds for this one, and `standby_recovery.py` how those of listeners are stored.
+`core/replication/nats_intake.py` has the plan for each case. `broker/replication/held_messages.py` describes
+the messages that the previous leader holds for this one, and `standby_recovery.py` how those of listeners are
+stored. The lanes of publish calls wait for the takeover too, because `BatchCommitter.admits`
+(`native/wire/commit.pxi`) is false until the intake is storing.
 
 Invariant: a message that the previous leader has stored and acked is not stored again. The new leader drops
 messages that expect an ack until those in flight have arrived, and the previous leader holds the later ones.

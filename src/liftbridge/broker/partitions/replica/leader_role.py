@@ -3,8 +3,10 @@
 Messages do not pass through this module. `PartitionSink` (`native/wire/partition.pxi`) receives them from
 NATS or directly from publish calls (`direct_paths.py`), validates them, adds them to a batch, and encodes
 their acks with the offsets that they will get. `BatchCommitter` (`native/wire/commit.pxi`) appends the batch
-after each read. Once the batch is synced and replicated, the committer makes it visible to subscribers and
-releases the acks. Each leadership has a new sink, so any state about earlier messages must come from the log.
+after a read, unless it waits for more messages. Once the batch is replicated, and synced if the sync policy
+requires that, the committer makes it visible to subscribers and releases the acks. Acks with the policy
+LEADER usually do not wait for the followers. Each leadership has a new sink, so any state about earlier
+messages must come from the log.
 
 If a write fails and the log stays intact, as on a full disk, only that batch is lost. Its publishers get
 negative acks with the reason, and subscribers continue to read. If the log itself has failed, the partition
