@@ -36,21 +36,23 @@ BUGS = {
         *ELECTIONS,
     )
 }
-FOUND = 1  # the exit status of both pytest and the search
+FAILED_TESTS, FAILED_RUNS = 1, 3  # the exit statuses with which pytest and the search report a finding
 
 
 def hunt(bug: Bug, build: Path, search_options: list[str]) -> bool:
     if bug.tests:
         command = ["-m", "pytest", "--exitfirst", "--tb=line", *bug.tests]
+        found = FAILED_TESTS
     else:
         command = ["tests/virtual/search.py", "all", "--failures", "1", "--quiet", *search_options]
+        found = FAILED_RUNS
     with bug.planted(build) as environment:
         before = _cpu_seconds()
         status = subprocess.run([sys.executable, *command], cwd=ROOT, env=environment).returncode
         seconds = _cpu_seconds() - before
-    verdict = {0: "NOT FOUND", FOUND: "found"}.get(status, f"NOT TESTED (exit status {status})")
+    verdict = {0: "NOT FOUND", found: "found"}.get(status, f"NOT TESTED (exit status {status})")
     print(f"{bug.name}: {verdict} after {seconds:.0f} CPU seconds\n", flush=True)
-    return status == FOUND
+    return status == found
 
 
 def _cpu_seconds() -> float:

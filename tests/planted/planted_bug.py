@@ -72,7 +72,8 @@ class Bug:
                 if edit.extension is None:
                     file = copy / PACKAGE / edit.path
                     file.write_text(edit.applied_to(file.read_text()))
-            yield os.environ | {"PYTHONPATH": str(copy / "src"), self._switch: "1"}
+            folders = filter(None, [str(copy / "src"), os.environ.get("PYTHONPATH")])
+            yield os.environ | {"PYTHONPATH": os.pathsep.join(folders), self._switch: "1"}
 
 
 @contextmanager

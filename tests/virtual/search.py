@@ -12,7 +12,7 @@
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
 
 Results are kept in build/virtual for each version of the source, so a search continues where the last one has
-stopped. A failure is printed with the command that repeats it. The exit status is 1 if any run has failed.
+stopped. A failure is printed with the command that repeats it. The exit status is 3 if any run has failed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ import random
 import re
 import sys
 import threading
-import traceback
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -41,6 +40,7 @@ from virtual_cluster.runs import Result, Run
 from virtual_cluster.scenarios import RunServer
 
 TESTS = Path(__file__).parents[1]
+FAILED_RUNS = 3  # the exit status; 1 and 2 mean that the search itself has failed
 REPEATED_SEEDS = 100
 SOURCE_SUFFIXES = (".py", ".pyx", ".pxi", ".pxd", ".h", ".c")
 
@@ -277,12 +277,8 @@ def main() -> int:
         if options.lines:
             print(line_counts.report(search.lines_file, missed := directory / "missed-lines.txt"))
             print(f"The lines that did not run are in {os.path.relpath(missed)}.")
-    return int(bool(search.failures))
+    return FAILED_RUNS if search.failures else 0
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except Exception:
-        traceback.print_exc()
-        sys.exit(2)  # 1 would say that a run has failed
+    sys.exit(main())
