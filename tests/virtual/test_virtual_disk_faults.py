@@ -67,6 +67,22 @@ async def test_acks_resume_when_syncs_hang(cluster, whose, leader):
     assert sorted(set(await read_all(cluster))) == numbers(1, 11)
 
 
+@scenario
+async def test_stuck_server_that_misses_its_own_transfer_does_not_block_publishers_again(cluster):
+    """It cannot store the change of leaders, and so it repeats the transfer for as long as its disk hangs."""
+    await cluster.form()
+    stuck = await prepare(cluster, "other")
+    async with cluster.client(*cluster.others(stuck)) as client:
+        cluster.disks[stuck].hang()
+        with within(10, "acks resume"):
+            await publish_until_acked(client, 11)
+    async with cluster.client(*cluster.others(stuck)) as client:
+        for value in numbers(12, 40):
+            with within(0.5, "a message is acked"):
+                await publish(client, [value])
+            await trio.sleep(0.5)
+
+
 @pytest.mark.parametrize("leader", ["controller", "other"])
 @scenario
 async def test_refused_message_is_not_stored_when_syncs_fail(cluster, leader):

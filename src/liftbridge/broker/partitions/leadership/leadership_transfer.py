@@ -27,6 +27,8 @@ A successor that is being repaired gives way to a more complete replica, and so 
 Invariants:
 - A successor is proposed only if it has every message that was acked.
 - Every message is acked once, by one of the two leaders.
+- A leader that has been replaced blocks no publishers. One whose disk hangs does not learn that its transfer
+  has succeeded, and repeats it.
 - After an error or a timeout, the current leader stores messages again.
 - A server transfers a leadership only after it has stored the messages that the previous leader held for it.
 - A broker transfers one batch at a time. Two transfers of the same partition would interfere: the end of the
@@ -161,7 +163,7 @@ class LeadershipTransfer:
         if left:
             # Publishers resume when a new leader is known or after a timeout, so they need no explicit
             # unblock.
-            await self._block_clients(_request_for(left[:MAX_BLOCKED_PARTITIONS]))
+            await self._block_clients(self._request_for(left[:MAX_BLOCKED_PARTITIONS]))
 
     def _available_servers(self) -> set[str]:
         """Return the connected servers that are neither down nor leaving."""
@@ -314,7 +316,7 @@ class LeadershipTransfer:
     @asynccontextmanager
     async def _clients_blocked(self, keys: Sequence[PartitionKey]) -> AsyncIterator[None]:
         """Block publishers to the partitions on all servers, after flushing the messages in flight."""
-        request = _request_for(keys)
+        request = self._request_for(keys)
         others = self._requests.linked()
         try:
             await self._block_clients(request)
@@ -325,6 +327,13 @@ class LeadershipTransfer:
                 # A server that misses this unblocks its publishers after a timeout.
                 await self._requests.ask_all(others, RESUME, request, BLOCK_TIMEOUT)
 
+    def _request_for(self, keys: Sequence[PartitionKey]) -> internal_pb2.PartitionsMoving:
+        """Return the request that blocks or unblocks publishers, with a new transfer id."""
+        applied = self._controller.state.applied_index
+        return internal_pb2.PartitionsMoving(
+            partitions=map(encode_key, keys), applied=applied, move=secrets.randbits(64)
+        )
+
     async def _block_clients(self, request: internal_pb2.PartitionsMoving) -> None:
         """Block publishers on all servers, and wait up to BLOCK_TIMEOUT for NATS to receive their
         earlier messages."""
@@ -333,9 +342,19 @@ class LeadershipTransfer:
 
     async def _answer_hold(self, message: internal_pb2.PartitionsMoving) -> None:
         if message.move not in self._finished:
-            self._replicas.routes.block_clients(map(decode_key, message.partitions))
+            keys = map(decode_key, message.partitions)
+            self._replicas.routes.block_clients(
+                key for key in keys if not self._has_new_leader(key, since=message.applied)
+            )
             with suppress(NatsUnavailableError):
                 await self._publisher.published()
+
+    def _has_new_leader(self, key: PartitionKey, *, since: int) -> bool:
+        """Whether the leader has changed after a metadata index, which 0.8.0 and 0.7.0 leave at zero."""
+        stream = self._controller.state.stream_by_id(key[0])
+        if stream is None or key[1] >= len(stream.partitions):
+            return False
+        return 0 < since < stream.partitions[key[1]].leader_epoch
 
     async def _answer_resume(self, message: internal_pb2.PartitionsMoving) -> None:
         self._finished.append(message.move)
@@ -355,8 +374,3 @@ class LeadershipTransfer:
             batch = ChangeLeadersOperation(tuple(changes))
             if isinstance(response := await self._requests.ask(leader, TRANSFER, batch), NoResponse):
                 logger.info("%s does not transfer its leaderships: %s", leader, response)
-
-
-def _request_for(keys: Sequence[PartitionKey]) -> internal_pb2.PartitionsMoving:
-    """Return the request that blocks or unblocks publishers, with a new transfer id."""
-    return internal_pb2.PartitionsMoving(partitions=map(encode_key, keys), move=secrets.randbits(64))
