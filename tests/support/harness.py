@@ -189,8 +189,11 @@ def run_python(
 ) -> Done:
     """Run a program of ours that starts servers, as `python WORDS` in this folder, to its end. Nothing waits
     for the disk."""
+    sources = (environment or {}).get("PYTHONPATH", "")
     environment = {**os.environ, **no_sync.SWITCH, **(environment or {})}
-    return finish(_start([sys.executable, *map(str, words)], environment, folder=folder), b"", seconds)
+    return finish(
+        _start([sys.executable, *map(str, words)], environment, None, folder, sources), b"", seconds
+    )
 
 
 def finish(process: subprocess.Popen[bytes] | Process, stdin: bytes, seconds: float) -> Done:

@@ -198,7 +198,7 @@ BUGS = {
     "watch": Bug("watch", "partitions.reading.live.LiveReaderSet._send_reports", Features.watch),
     "mirror": Bug("mirror", "mirrors.copier.MirrorMessageCopier.__init__", Features.mirror),
     "group": Bug("group", "groups.expiry.MemberExpiry._remove", Features.lose_member),
-    "cursors": Bug("call", "internal_streams.cursors.CursorStore.by_partition", Features.set_cursor),
+    "cursors": Bug("call", "cursors.store.CursorStore.by_partition", Features.set_cursor),
     "activity": Bug("activity", "internal_streams.activity.ActivityPublisher._publish", Features.announce),
     "expiry": Bug("expiry", f"{MAINTENANCE}.key_expiry.KeyExpirer._delete_keys", Features.expire, COMPACTED),
     "retention": Bug(
