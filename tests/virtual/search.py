@@ -143,7 +143,8 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
 
 def source_version() -> str:
     """Return a digest of everything that decides the result of a run."""
-    digest = hashlib.sha256()
+    # All planted bugs in Cython share one source, and a variable turns each of them on.
+    digest = hashlib.sha256(repr(sorted(name for name in os.environ if name.startswith("PLANTED_"))).encode())
     for name in ("matrix", "random", "damage", "groups", "nats_cluster", "interest", "isolation", "acked"):
         digest.update((TESTS / f"virtual/test_virtual_{name}.py").read_bytes())
     for folder in (
