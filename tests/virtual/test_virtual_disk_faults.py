@@ -2,6 +2,7 @@
 
 import itertools
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import trio
@@ -28,7 +29,9 @@ from virtual_cluster.steps import (
 from virtual_cluster.workers import worker_at
 from virtual_cluster.world import world
 
+from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.client import LiftbridgeError, PublishError, StatusCode, UnknownOutcomeError
+from liftbridge.log.flusher import PARALLEL_SYNCS
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import TRAILER, Reason
@@ -157,6 +160,24 @@ async def test_slow_disks_move_no_leadership_during_snapshots_and_new_segments(c
     async with cluster.client() as client:
         assert await controller_of(client) == controller, f"{controller} is no longer the controller"
     assert await read_all(cluster) == numbers(1, 14)
+
+
+@scenario
+async def test_disk_is_not_stuck_while_each_sync_of_a_long_flush_ends(cluster):
+    """Without the write-ahead log, each thread syncs several logs, for longer than a stuck disk may take."""
+    partitions = 4 * PARALLEL_SYNCS
+    await cluster.form({"streams.write.ahead.bytes": 0}, size=1)
+    async with cluster.client() as client:
+        await client.create_stream(STREAM, partitions=partitions)
+        cluster.disks["s1"].slow_down(3)
+        async with trio.open_nursery() as tasks:
+            for number in range(partitions):
+                tasks.start_soon(partial(client.publish, STREAM, b"", partition=number, timeout=60))
+            while tasks.child_tasks:
+                with cluster.inside("s1") as services:
+                    assert services[HealthService].stuck is None
+                await trio.sleep(1)
+    cluster.disks["s1"].repair()
 
 
 @pytest.mark.parametrize("fault", ["hang", "pause"])
