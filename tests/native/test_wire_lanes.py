@@ -355,6 +355,21 @@ def test_message_does_not_overtake_one_that_was_resent_to_a_readonly_partition(c
     assert (reasons(call), cluster.partitions[0].values) == (["OUTCOME_UNKNOWN", "READONLY"], [])
 
 
+def test_message_does_not_overtake_a_resent_one_that_the_leader_cannot_recognize(cluster, server):
+    cluster.partitions[0].deduplication.complete_since = NOW * 2  # as after the repair of a damaged log
+    call, other = server.open(), server.open()
+    server.feed(call, request(b"resent"))
+    cluster.in_transit.clear()
+    server.rewind()
+    server.feed(call, request(b"later"))
+    server.feed(other, request(b"of another call"))
+    server.retry()
+    server.retry()  # all are in flight before the first result
+    cluster.settle()
+    assert cluster.partitions[0].values == [b"of another call"]
+    assert reasons(call) == ["OUTCOME_UNKNOWN"] * 2  # a later message gets the error of its predecessor
+
+
 def test_resend_does_not_make_the_oldest_message_young(cluster, server):
     cluster.partitions[0].deduplication.complete_since = NOW - 3600 * 10**9
     call = server.open()

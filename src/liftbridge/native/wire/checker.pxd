@@ -1,3 +1,5 @@
+cdef bint is_in_doubt(const Refusal* refusal) noexcept nogil
+
 cdef class MessageChecker:
     cdef PendingRecords records
     cdef size_t max_message_bytes

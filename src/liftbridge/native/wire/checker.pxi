@@ -16,6 +16,11 @@ cdef Refusal NUMBER_IN_DOUBT = refusal_for(
 )
 
 
+cdef bint is_in_doubt(const Refusal* refusal) noexcept nogil:
+    """Return whether a message was refused because its producer number cannot show that it is new."""
+    return refusal.reason == NUMBER_IN_DOUBT.reason
+
+
 cdef inline Refusal bad_request(const char* text) noexcept nogil:
     return refusal_for(b"BAD_REQUEST", text, ACK_UNKNOWN)
 

@@ -6,8 +6,8 @@
 # A part is usually stored before NATS has its copies. It waits for their confirmation instead if another stream
 # records the subject, if NATS lags behind, or if NATS has not just accepted a copy of this subject and size.
 #
-# Uses: bytes, envelope, reasons, request, read_cycle, direct, incoming, progress, parts, pending_parts, partition,
-# routes, outgoing, copier, lanes
+# Uses: bytes, envelope, reasons, request, read_cycle, direct, incoming, progress, parts, pending_parts, checker,
+# partition, routes, outgoing, copier, lanes
 
 ctypedef object PartCommitter
 
@@ -15,6 +15,9 @@ cdef bytes PREDECESSOR_MISSING = temporary_error("the leader has not stored earl
 cdef bytes NOT_ADMITTING = temporary_error("the leader has stopped accepting messages")
 cdef bytes NATS_STALLED = temporary_error("the NATS server of the leader does not confirm messages")
 cdef bytes PARTITIONS_ADDED = temporary_error("partitions were added to the stream")
+cdef bytes RESEND_IN_DOUBT = with_unknown_outcome(
+    temporary_error("the leader cannot tell whether it has the message, which a server has resent")
+)
 cdef bytes MALFORMED_ENTRY = encode_error(ERROR_BAD_REQUEST, b"BAD_REQUEST", b"the leader cannot decode the message")
 
 
@@ -235,5 +238,9 @@ cdef class PartAppender:
             part.needs_commit |= outcome.needs_commit
         if outcome.refusal.error != ACK_OK:
             part.needs_confirmation |= outcome.needs_commit or outcome.refusal.error == ACK_INCORRECT_OFFSET
+            if part.header.numbering == NUMBERED_BY_SERVER and is_in_doubt(&outcome.refusal):
+                # The client has not sent these numbers. It may publish the message again, so no later one may pass it.
+                self.pending.break_chains(PART_RETRYABLE_ERROR, PREDECESSOR_MISSING)
+                return part.refuse(index, RESEND_IN_DOUBT)
             return part.refuse(index, error_of_refusal(&outcome.refusal, outcome.offset))
         return 0 if outcome.is_queued or request.policy == POLICY_NONE else part.refuse(index, MALFORMED_ENTRY)
