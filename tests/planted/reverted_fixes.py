@@ -1,8 +1,10 @@
 """Bugs that bring back how servers once failed when they were stale, cut off or stuck.
 
-They measure the search: the matrix or a random run must find each. Three name a test instead. Heartbeats
-matter behind a proxy, which the virtual cluster lacks, and the two false refusals need a NATS publisher that
-reads every ack. Where a fix has added several guards against one fault, the bug removes them all.
+They measure the search: the matrix or a random run must find each. Four name a test instead. Heartbeats
+matter behind a proxy, which the virtual cluster lacks, the two false refusals need a NATS publisher that
+reads every ack, and a flush is long only without the write-ahead log.
+
+Where a fix has added several guards against one fault, the bug removes them all.
 """
 
 from planted_bug import Bug, Edit
@@ -85,7 +87,11 @@ REVERTED_FIXES = (
     Bug(
         "stuck-disk-keeps-serving", [Edit(_FITNESS, "seconds >= self._cluster.timeouts.stuck_disk", "False")]
     ),
-    Bug("slow-disk-counts-as-stuck", [Edit("util/sync_progress.py", "progress.record()", "pass")]),
+    Bug(
+        "slow-disk-counts-as-stuck",
+        [Edit("util/sync_progress.py", "progress.record()", "pass")],
+        [f"{_DISK_TESTS}::test_disk_is_not_stuck_while_each_sync_of_a_long_flush_ends"],
+    ),
     Bug(
         "leader-without-nats-keeps-leading",
         [Edit("core/metadata/health.py", "if not own.has_nats:", "if False:")],

@@ -224,3 +224,17 @@ async def test_lagging_server_keeps_replica_that_has_returned(cluster):
     lines = world.lines[start:]
     assert any("has moved to other servers" in line for line in lines)
     assert not [line for line in lines if "delete" in line and line.endswith(str(directory))]
+
+
+@scenario
+async def test_lagging_server_does_not_deny_that_a_new_stream_exists(cluster):
+    await cluster.form()
+    leader = await prepare(cluster, "controller")
+    lagging = cluster.others(leader)[0]
+    cluster.disks[lagging].delay_journal(1)
+    async with cluster.client(leader) as client, trio.open_nursery() as tasks:
+        tasks.start_soon(client.create_stream, "new")  # which may wait for the lagging server
+        await trio.sleep(0.2)
+        for name in leader, lagging:
+            (found,) = (await rpc(name, "FetchMetadata", streams=["new"])).streamMetadata
+            assert not found.error, f"{name} denies that the stream exists"
