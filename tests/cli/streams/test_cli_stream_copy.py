@@ -54,6 +54,8 @@ def test_messages_are_counted_without_the_gaps_between_them(shared, client):
     cli(shared, "stream", "copy", name, copy := fresh())
     assert counts(shared, copy) == (11, True, 20)
     client.pause_stream(copy)
+    # The pause reopens the log, whose count is exact again once its files are checked for erased messages.
+    until(lambda: client.cluster.streams([copy])[copy].partitions[0].messages_exact)
     assert counts(shared, copy) == (11, True, 20)
     client.cluster.purge_stream(name, before_offset=4)
     count, is_exact, offsets = counts(shared, name)
