@@ -207,3 +207,39 @@ async def test_watchdog_thread_of_the_client_extends_a_lease(cluster):
         assert job.offset in [each.offset for each in queue.partitions[0].open_jobs]
         assert queue.in_progress
         await job.done()
+
+
+@scenario
+async def test_connections_share_the_rate_of_a_link(cluster):
+    await check_shared_link(cluster, 2_500_000)
+
+
+@scenario
+async def test_wide_link_reaches_its_rate(cluster):
+    await check_shared_link(cluster, 100_000_000, seconds=0.5)
+
+
+async def check_shared_link(cluster, rate, seconds=4):
+    async def receive(stream):
+        received = 0
+        while data := await stream.receive_some(1 << 20):
+            received += len(data)
+        totals.append(received)
+
+    async def send(stream):
+        await stream.send_all(bytes(size))
+        await stream.aclose()
+
+    size, totals, own = int(rate * seconds / 2), [], CURRENT.get()
+    CURRENT.set(Process("far"))
+    listener = cluster.network.listen(5000)
+    CURRENT.set(own)
+    cluster.network.link("far", [own.name], 0.1, rate)
+    async with trio.open_nursery() as tasks:
+        pairs = [(as_stream(await cluster.network.connect(5000)), await listener.accept()) for _ in range(2)]
+        began = world.now()
+        for sender, receiver in pairs:
+            tasks.start_soon(send, sender)
+            tasks.start_soon(receive, receiver)
+    assert totals == [size, size]
+    assert world.now() - began == pytest.approx(seconds + 0.05, rel=0.03)

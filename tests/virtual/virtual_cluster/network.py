@@ -3,6 +3,9 @@
 A connection has a socket pair at each end (`sockets.py`). The network copies the data between them, after a
 delay, and holds it back during a cut. It uses timers, which cost less than tasks.
 
+A link with a limited rate sends one packet of each of its connections in turn, as TCP roughly does. It has no
+losses and no slow start. What waits for it stands for the senders' socket buffers.
+
 Invariants:
 - As with TCP, a connection delivers its bytes in order, and what a cut has held back arrives after `heal`.
 - Opening a connection needs both directions.
@@ -17,7 +20,7 @@ import itertools
 import math
 import select
 import socket
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -25,12 +28,15 @@ from functools import partial
 import trio
 
 from virtual_cluster.sockets import BUFFER_BYTES, HOST, VirtualSocket
-from virtual_cluster.world import world
+from virtual_cluster.world import TICK, world
 
 PORTS = {"nats-s": 4222, "nats-m": 4223, "nats-s2": 4224, "nats-s3": 4225}
 PORTS |= {f"s{number}": 9000 + number for number in range(1, 10)}
 PORTS |= {f"m{number}": 9100 + number for number in range(1, 10)}
 PACKET_BYTES = 16384  # on a link with a limited rate
+PACKET_SECONDS = 0.002  # a fast link sends larger packets, which take this long, to save timers
+SOCKET_BUFFER_BYTES = 4 << 20  # the most that Linux gives a sender by default
+MAX_DELAYED_BYTES = 32 << 20  # in flight and in the receiver's socket buffer
 FULL_BUFFER_RETRY = 0.01  # seconds
 FORGOTTEN_SECONDS = 3  # until servers have replaced the connections that were forgotten
 _READABLE_ONCE = select.EPOLLIN | select.EPOLLONESHOT
@@ -59,8 +65,21 @@ class _Direction:
         self.label = f"{route[0]}>{route[1]} #{port}".encode()
         self.unwritten = b""
         self.delayed: deque[tuple[float, bytes]] = deque()  # with their arrival times; empty data is the end
-        self.unsent: deque[bytes] = deque()  # the packets that wait for a link with a limited rate
+        self.delayed_bytes = 0
+        self.unsent = bytearray()  # what waits for a link with a limited rate
+        self.has_turn = False  # at that link
+        self.is_full = False  # whether the sender has to wait
+        self.sender_has_ended = False
         self.ended = self.forgotten = False
+
+
+class _Bottleneck:
+    """One direction of a link with a limited rate, and the connections that wait for it."""
+
+    def __init__(self, rate: float) -> None:
+        self.rate = rate
+        self.turns: deque[_Direction] = deque()
+        self.free_at = 0.0
 
 
 class Network:
@@ -68,17 +87,19 @@ class Network:
 
     Attributes:
         rewrite: may change the data that the process with the given name receives.
+        carried: the bytes that each route has carried while it had a delay.
     """
 
     def __init__(self) -> None:
         self.listeners: dict[int, VirtualSocket] = {}
         self.rewrite: Callable[[str, bytes], bytes] = lambda target, data: data
+        self.carried: Counter[Route] = Counter()
         self._ports = itertools.count(30000)
         self._cuts: set[Route] = set()
         self._refused: set[Route] = set()
         self._latency = 0.0
         self._delays: dict[Route, float] = {}
-        self._rates: dict[Route, float] = {}
+        self._bottlenecks: dict[Route, _Bottleneck] = {}
         self._cut_periods: list[tuple[Route, float, float]] = []
         self._cut_since: dict[Route, float] = {}
         self._held: list[tuple[Route, Callable[[], None]]] = []
@@ -125,9 +146,22 @@ class Network:
         self._delays |= {pair: seconds for other in others for pair in ((one, other), (other, one))}
 
     def limit(self, one: str, others: list[str], bytes_per_second: float) -> None:
-        """Limit the rate of each connection from `one` to `others`, which must have a `delay`."""
-        world.log(f"each connection from {one} to {', '.join(others)} carries {bytes_per_second:g} bytes/s")
-        self._rates |= {(one, other): bytes_per_second for other in others}
+        """Limit the rate from `one` to each of `others`, which must have a `delay`."""
+        world.log(f"the way from {one} to each of {', '.join(others)} carries {bytes_per_second:g} bytes/s")
+        for other in others:
+            self._set_rate([(one, other)], bytes_per_second)
+
+    def link(
+        self, one: str, others: list[str], round_trip: float, bytes_per_second: float = math.inf
+    ) -> None:
+        """Put `one` behind a link to `others`, whose rate in each direction all connections share."""
+        self.delay(one, others, round_trip / 2)
+        world.log(f"the link of {one} carries {bytes_per_second:g} bytes/s")
+        self._set_rate([(one, other) for other in others], bytes_per_second)
+        self._set_rate([(other, one) for other in others], bytes_per_second)
+
+    def _set_rate(self, routes: list[Route], bytes_per_second: float) -> None:
+        self._bottlenecks |= dict.fromkeys(routes, _Bottleneck(bytes_per_second))
 
     def heal(self, one: str | None = None, *others: str) -> None:
         """End all cuts and refusals, or those of `one`, or those between `one` and `others`."""
@@ -226,7 +260,7 @@ class Network:
         """Send on its way what the processes have written. Call this before time passes."""
         for descriptor, _ in self._senders.poll(0):
             direction = self._directions[descriptor]
-            if self._delays.get(direction.route) or direction.delayed or direction.unsent:
+            if self._delays.get(direction.route) or direction.delayed or direction.has_turn:
                 self._take_delayed(direction)
             else:
                 self._travel(direction.route, partial(self._deliver, direction))
@@ -235,29 +269,65 @@ class Network:
         """Read the data at once, so that later data does not arrive together with it."""
         data = b""
         with suppress(OSError):
-            if data := direction.read.recv(BUFFER_BYTES):
-                self._senders.modify(direction.read, _READABLE_ONCE)
-        if self._rates.get(direction.route, math.inf) == math.inf and not direction.unsent:
+            data = direction.read.recv(BUFFER_BYTES)
+        self.carried[direction.route] += len(data)
+        bottleneck = self._bottlenecks.get(direction.route)
+        if direction.has_turn or (bottleneck and bottleneck.rate < math.inf):
+            direction.unsent += data
+            direction.sender_has_ended = not data
+            if not direction.has_turn:
+                self._queue_up(direction)
+        else:
             self._send_delayed(direction, data)
-            return
-        is_idle = not direction.unsent
-        direction.unsent += (
-            data[start : start + PACKET_BYTES] for start in range(0, len(data) or 1, PACKET_BYTES)
-        )
-        if is_idle:
-            self._begin_packet(direction)
+        if data:
+            direction.is_full = True
+            self._resume_sender(direction)
 
-    def _begin_packet(self, direction: _Direction) -> None:
+    def _resume_sender(self, direction: _Direction) -> None:
+        """Go on reading if there is room. Only a receiver that does not read lets `delayed` grow this far."""
+        has_room = len(direction.unsent) < SOCKET_BUFFER_BYTES and direction.delayed_bytes < MAX_DELAYED_BYTES
+        if direction.is_full and has_room and not direction.ended:
+            direction.is_full = False
+            self._senders.modify(direction.read, _READABLE_ONCE)
+
+    def _queue_up(self, direction: _Direction) -> None:
+        bottleneck = self._bottlenecks[direction.route]
+        direction.has_turn = True
+        bottleneck.turns.append(direction)
+        if len(bottleneck.turns) == 1:
+            bottleneck.free_at = max(bottleneck.free_at, world.now())
+            self._begin_packet(bottleneck)
+
+    def _begin_packet(self, bottleneck: _Bottleneck) -> None:
+        direction = bottleneck.turns[0]
+        size = int(min(len(direction.unsent), max(PACKET_BYTES, bottleneck.rate * PACKET_SECONDS)))
+
         def end_packet() -> None:
-            self._send_delayed(direction, direction.unsent.popleft())
-            if direction.unsent:
-                self._begin_packet(direction)
+            if size:
+                self._send_delayed(direction, bytes(direction.unsent[:size]))
+                del direction.unsent[:size]
+                self._resume_sender(direction)
+            bottleneck.turns.popleft()
+            direction.has_turn = False
+            if not direction.unsent:
+                if direction.sender_has_ended:
+                    self._send_delayed(direction, b"")
+            elif self._bottlenecks[direction.route] is bottleneck:
+                direction.has_turn = True
+                bottleneck.turns.append(direction)
+            else:
+                self._queue_up(direction)  # the link has been replaced
+            if bottleneck.turns:
+                self._begin_packet(bottleneck)
 
-        world.call_soon(end_packet, len(direction.unsent[0]) / self._rates[direction.route])
+        # Timers are a little late, which must not add up to a lower rate.
+        bottleneck.free_at += size / bottleneck.rate
+        world.call_soon(end_packet, max(bottleneck.free_at - world.now(), 0))
 
     def _send_delayed(self, direction: _Direction, data: bytes) -> None:
         delay = self._delays[direction.route]
         direction.delayed.append((world.now() + delay, data))
+        direction.delayed_bytes += len(data)
         if len(direction.delayed) == 1:
             self._travel(direction.route, partial(self._deliver_delayed, direction), delay)
 
@@ -265,20 +335,31 @@ class Network:
         delayed = direction.delayed
         if direction.ended or direction.forgotten:
             return
-        due, data = delayed.popleft()
-        try:
-            if not data:
-                raise ConnectionResetError
-            if rest := data[direction.write.send(data) :]:
-                delayed.appendleft((due, rest))
-        except BlockingIOError:
-            delayed.appendleft((world.now() + FULL_BUFFER_RETRY, data))
-        except OSError:
-            self._end(direction)
-            return
+        waiting_bytes = direction.delayed_bytes
+        while delayed and delayed[0][0] <= world.now() + TICK:
+            due, data = delayed[0]
+            try:
+                if not data:
+                    raise ConnectionResetError
+                sent = direction.write.send(data)
+            except BlockingIOError:
+                break
+            except OSError:
+                self._end(direction)
+                return
+            direction.delayed_bytes -= sent
+            if sent < len(data):
+                delayed[0] = due, data[sent:]
+                break
+            delayed.popleft()
+        self._resume_sender(direction)
         if delayed:
-            delay = max(delayed[0][0] - world.now(), 0)
-            self._travel(direction.route, partial(self._deliver_delayed, direction), delay)
+            wait = delayed[0][0] - world.now()
+            # A receiver that keeps reading empties its buffer at once, and one that does not is polled slowly.
+            retry = 0 if direction.delayed_bytes < waiting_bytes else FULL_BUFFER_RETRY
+            self._travel(
+                direction.route, partial(self._deliver_delayed, direction), wait if wait > TICK else retry
+            )
 
     def _travel(self, route: Route, arrive: Callable[[], None], delay: float = 0) -> None:
         def arrive_unless_cut() -> None:
