@@ -30,7 +30,7 @@ help:
 	@echo "make torture test the log under kills, disk errors and power loss, for about an hour"
 	@echo "make sim     run the protocol cores in SEEDS=10000 simulated clusters; KIND=consensus runs only Raft"
 	@echo "make search  run the real server under faults in virtual time, for MINUTES=60 of CPU time;"
-	@echo "             KIND=all, matrix, random, damage, groups, nats, interest, isolation, acked or repeat"
+	@echo "             KIND=all, matrix, random, damage, groups, nats, interest, isolation, acked, distance or repeat"
 	@echo "make planted-bugs  plant bugs in the real code, and check that each is found; BUGS= selects some"
 	@echo "make chaos   run real servers under faults, and check the clients' history;"
 	@echo "             KIND=cluster, mirrors, nats, busy-machine or disk"

@@ -8,6 +8,7 @@
     interest subscribers on NATS that come and go while copies are dropped and servers fail, without end
     isolation  producers beside a slow, full or dead server, with expiring tokens, without end
     acked    leaders on congested links that give up their partitions for every reason, without end
+    distance bulk work beside live messages, on links of 1 to 150 ms and 5 to 50 Mbit/s, without end
     all      the single faults of the leader, and then all of these but damage in turn
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
 
@@ -31,6 +32,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import test_virtual_bulk_work as bulk_work
 import test_virtual_damage as damage
 import test_virtual_groups as groups
 import test_virtual_isolation as isolation
@@ -42,6 +44,17 @@ from virtual_cluster.scenarios import RunServer
 TESTS = Path(__file__).parents[1]
 FAILED_RUNS = 3  # the exit status; 1 and 2 mean that the search itself has failed
 REPEATED_SEEDS = 100
+SCENARIO_FILES = (
+    "matrix",
+    "random",
+    "damage",
+    "groups",
+    "nats_cluster",
+    "interest",
+    "isolation",
+    "acked",
+    "bulk_work",
+)
 SOURCE_SUFFIXES = (".py", ".pyx", ".pxi", ".pxd", ".h", ".c")
 
 
@@ -114,6 +127,12 @@ def acked_runs(seed: int) -> Iterator[Run]:
         yield Run("test_virtual_acked", "test_random_causes", {}, each)
 
 
+def distance_runs(seed: int) -> Iterator[Run]:
+    for each in itertools.count(seed * 10**6):
+        case = bulk_work.draw_case(random.Random(each))
+        yield Run(bulk_work.__name__, "test_bulk_work_yields_to_live_messages", case, each)
+
+
 def planned_runs(kind: str, seed: int) -> Iterator[Run]:
     endless = {
         "groups": group_runs,
@@ -121,6 +140,7 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
         "interest": interest_runs,
         "isolation": isolation_runs,
         "acked": acked_runs,
+        "distance": distance_runs,
     }
     if kind == "damage":
         return damage_runs(seed)
@@ -145,7 +165,7 @@ def source_version() -> str:
     """Return a digest of everything that decides the result of a run."""
     # All planted bugs in Cython share one source, and a variable turns each of them on.
     digest = hashlib.sha256(repr(sorted(name for name in os.environ if name.startswith("PLANTED_"))).encode())
-    for name in ("matrix", "random", "damage", "groups", "nats_cluster", "interest", "isolation", "acked"):
+    for name in SCENARIO_FILES:
         digest.update((TESTS / f"virtual/test_virtual_{name}.py").read_bytes())
     for folder in (
         line_counts.source_directory(),
@@ -240,6 +260,7 @@ def _parse_arguments() -> argparse.Namespace:
             "interest",
             "isolation",
             "acked",
+            "distance",
             "all",
             "repeat",
         ),

@@ -270,7 +270,6 @@ class Network:
         data = b""
         with suppress(OSError):
             data = direction.read.recv(BUFFER_BYTES)
-        self.carried[direction.route] += len(data)
         bottleneck = self._bottlenecks.get(direction.route)
         if direction.has_turn or (bottleneck and bottleneck.rate < math.inf):
             direction.unsent += data
@@ -328,6 +327,7 @@ class Network:
         delay = self._delays[direction.route]
         direction.delayed.append((world.now() + delay, data))
         direction.delayed_bytes += len(data)
+        self.carried[direction.route] += len(data)
         if len(direction.delayed) == 1:
             self._travel(direction.route, partial(self._deliver_delayed, direction), delay)
 
@@ -355,7 +355,7 @@ class Network:
         self._resume_sender(direction)
         if delayed:
             wait = delayed[0][0] - world.now()
-            # A receiver that keeps reading empties its buffer at once, and one that does not is polled slowly.
+            # A receiver that keeps reading empties its buffer at once. Others are polled slowly.
             retry = 0 if direction.delayed_bytes < waiting_bytes else FULL_BUFFER_RETRY
             self._travel(
                 direction.route, partial(self._deliver_delayed, direction), wait if wait > TICK else retry
