@@ -19,7 +19,12 @@ class DefaultSeconds(float):
     """The default of an option that has a further effect if the program sets it, even to the same value."""
 
 
+class DefaultBytes(int):
+    """The default of a size that adapts, unless the program sets it, even to the same value."""
+
+
 _BLOCKED_TIMEOUT = DefaultSeconds(300)
+_STREAM_WINDOW = DefaultBytes(1 * MIB)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,8 +59,12 @@ class Options:
 
     Workers wait half as long for a response. Behind a proxy, so do lookups and new subscriptions at most.
     """
-    stream_window: int = 1 * MIB
-    """The HTTP/2 flow control window of each call, which bounds the buffer of a slow subscription."""
+    stream_window: int = _STREAM_WINDOW
+    """The HTTP/2 flow control window of each call, which bounds the buffer of a slow subscription.
+
+    If you set this option, the window is fixed. Otherwise it starts at 1 MiB, and grows for a fast reader far
+    from its server, by at most 32 MiB for one call and 64 MiB for all calls of a connection.
+    """
     max_message_bytes: int = 72 * MIB
     """The largest message accepted from a server. The default covers the NATS maximum of 64 MiB."""
     blocked_timeout: float = _BLOCKED_TIMEOUT

@@ -21,6 +21,7 @@ from liftbridge.client._connections.connection import open_connection
 from liftbridge.client._connections.header_blocks import HeaderBlockDecoder
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_messages import message_frame, split_messages
+from liftbridge.protocol.http2_windows import WINDOW_PING
 
 OK = b"\x88\x0f\x10\x10application/grpc"  # :status 200 and the content type, as literals
 TRAILERS_OK = b"\x00\x0bgrpc-status\x010"
@@ -49,7 +50,7 @@ class Peer:
             while data := self._socket.recv(65536):
                 data, left = data[left:], max(0, left - len(data))
                 with self._arrived:
-                    self.frames += reader.frames(data)
+                    self.frames += (frame for frame in reader.frames(data) if frame[3] != WINDOW_PING)
                     self._arrived.notify_all()
 
     def send(self, *frames: bytes) -> None:

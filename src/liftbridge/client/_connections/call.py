@@ -2,7 +2,7 @@
 
 Invariants:
 - A call's window is replenished only when its reader takes messages. A slow reader therefore delays only its
-  own call, and buffers at most one window plus one message.
+  own call, and buffers at most one window plus one message. `protocol/http2_windows.py` sizes that window.
 - A cancelled call is reset with RST_STREAM, so that the server stops working on it.
 """
 
@@ -25,6 +25,7 @@ from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_compression import DecompressedTooLargeError
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 from liftbridge.protocol.heartbeats import HEARTBEAT
+from liftbridge.protocol.http2_windows import CallWindow
 from liftbridge.protocol.names import QUEUE_SERVICE, SUBSCRIBE_METHODS
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
@@ -42,7 +43,13 @@ class CallOwner(Protocol):
 
     options: Options
     writer: FrameWriter
+    now: Callable[[], float]
     new_event: Callable[[], anyio.Event]
+
+    @property
+    def horizon(self) -> float: ...
+
+    def new_call_window(self) -> CallWindow | None: ...
 
     def abandon(self, call: GrpcClientCall) -> None:
         """Reset a call that the client gives up."""
@@ -62,6 +69,7 @@ class GrpcClientCall:
         "_inbound",
         "_needed",
         "_precredited",
+        "_window",
         "_window_owed",
         "_writer",
         "compression",
@@ -93,6 +101,7 @@ class GrpcClientCall:
         """The response headers."""
         self._inbound = bytearray()
         self._precredited = 0  # bytes of `_inbound` for which the window is already replenished
+        self._window: CallWindow | None = None  # while this is None, the window has its initial size
         self._window_owed = 0
         self.on_messages: Callable[[list[bytes]], bool] | None = None
         """An optional callback that handles small batches of messages inline while `receive` is waiting. It
@@ -122,6 +131,13 @@ class GrpcClientCall:
         if not self._finished:
             self._connection.abandon(self)
             self.end(error or RpcError.of(Reason.CANCELLED, "the call was cancelled", may_have_run=True))
+        if self._window is not None:
+            self._window.close()
+
+    @property
+    def horizon(self) -> float:
+        """The seconds of work that should be in flight on the connection of this call."""
+        return self._connection.horizon
 
     # Sending.
 
@@ -232,6 +248,7 @@ class GrpcClientCall:
         """Mark the call as finished, with `error` None for status OK. Must be called only once."""
         self._finished = True
         self._error = error
+        self._release_window()
         self._connection.forget(self, error)
         self._wake()
 
@@ -370,6 +387,13 @@ class GrpcClientCall:
         self._precredited -= ahead
         if size > ahead:
             self._replenish_window(size - ahead)
+        if self._finished:
+            self._release_window()
+
+    def _release_window(self) -> None:
+        """Leave the window's growth to other calls, unless this ended call still buffers responses."""
+        if self._window is not None and not self._inbound:
+            self._window.close()
 
     def _replenish_early(self) -> None:
         """Replenish the window for an incomplete message, so that the server can send the rest of it."""
@@ -380,9 +404,15 @@ class GrpcClientCall:
 
     def _replenish_window(self, size: int) -> None:
         self._window_owed += size
-        if self._window_owed * 4 >= self._connection.options.stream_window:
-            self._grant_window(self._window_owed)
-            self._window_owed = 0
+        if self._window_owed * 4 < self._connection.options.stream_window or self._finished:
+            return
+        credit = self._window_owed
+        self._window_owed = 0
+        self._window = self._window or self._connection.new_call_window()
+        if self._window is not None:
+            credit = self._window.on_consumed(credit, self._connection.now())
+        if credit:
+            self._grant_window(credit)
 
     def _grant_window(self, size: int) -> None:
         """Allow the server to send `size` more bytes."""

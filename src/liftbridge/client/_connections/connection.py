@@ -42,13 +42,14 @@ from liftbridge.client.errors import (
     TokenRefusedError,
     UnavailableError,
 )
-from liftbridge.client.options import Options
+from liftbridge.client.options import DefaultBytes, Options
 from liftbridge.protocol import http2
 from liftbridge.protocol.credentials import HEADER, is_loopback
 from liftbridge.protocol.grpc_compression import COMPRESSION_METADATA
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.heartbeats import HEARTBEAT_HEADER, heartbeat_header
 from liftbridge.protocol.http2 import Http2ConnectionFailure
+from liftbridge.protocol.http2_windows import CallWindow, ConnectionWindow
 from liftbridge.protocol.names import DELAYS_HEADER, SUBSCRIBE_METHODS
 from liftbridge.util.addresses import split_address
 from liftbridge.util.wakeup import Wakeup
@@ -72,6 +73,7 @@ class GrpcClientConnection:
         self.address = address
         self.options = options
         self.peer = PeerSettings()
+        self.receive_window = ConnectionWindow(options.stream_window)
         self.lost: str | None = None
         """The reason why the connection was closed, or None while it is open."""
         self.draining = False
@@ -82,7 +84,7 @@ class GrpcClientConnection:
         """Reports that the server is silent, unavailable or not the leader, so that another is tried."""
         self._handshake_error = UnavailableError.of(Reason.UNAVAILABLE, "")  # `ready` adds the text
         self._transport = transport
-        self._now = current_clock()
+        self.now = current_clock()
         self.new_event = current_event_class()
         head = {":method": "POST", ":scheme": scheme, ":authority": address}
         self._head = b"".join(http2.literal(name, value) for name, value in head.items())
@@ -95,7 +97,7 @@ class GrpcClientConnection:
         self._handshake_done = anyio.Event()
         self._slot_freed = Wakeup()
         self._scope = anyio.CancelScope()
-        self._activity = ConnectionActivity(self._now())
+        self._activity = ConnectionActivity(self.now())
         self.writer = FrameWriter(transport, self.peer, self._activity, options.write_buffer)
         self._reader = FrameReader(self, self._calls, self._activity, credentials)
         self.keepalive = Keepalive(address, options, self.peer, self.writer, self._calls, self._activity)
@@ -105,7 +107,7 @@ class GrpcClientConnection:
 
     async def run(self) -> None:
         """Serve the connection until it is lost or closed. Server errors fail the calls, not this method."""
-        self.writer.write(preface(self.options.stream_window))
+        self.writer.write(preface(self.options.stream_window) + self.receive_window.open(self.now()))
         try:
             with self._scope:
                 async with anyio.create_task_group() as tasks:
@@ -166,7 +168,17 @@ class GrpcClientConnection:
     @property
     def is_quiet(self) -> bool:
         """Whether nothing has arrived recently, so that the connection may be dead."""
-        return self._now() >= self._activity.last_received + MIN_UNANSWERED
+        return self.now() >= self._activity.last_received + MIN_UNANSWERED
+
+    @property
+    def round_trip(self) -> float:
+        """The seconds to the server or proxy and back on an empty link, or 0 until they are measured."""
+        return self.receive_window.link.round_trip
+
+    @property
+    def horizon(self) -> float:
+        """The seconds of work that a consumer should have in flight, so that it never waits for the link."""
+        return self.receive_window.link.horizon
 
     def retire(self) -> None:
         """Stop accepting calls, and close the connection when the last open call ends."""
@@ -288,7 +300,7 @@ class GrpcClientConnection:
         explanation of a timeout still arrives. With `excludes_upload`, the timeout restarts whenever the
         request makes progress.
         """
-        attempt = method, message_frame(request), timeout - margin, metadata, retries, self._now() + timeout
+        attempt = method, message_frame(request), timeout - margin, metadata, retries, self.now() + timeout
         try:
             try:
                 return await self._unary_attempt(*attempt, excludes_upload)
@@ -329,12 +341,17 @@ class GrpcClientConnection:
         self._deadlines.set(call, deadline)
         with call:
             if excludes_upload:
-                upload = Upload(self._now())
+                upload = Upload(self.now())
                 call.extended_deadline = lambda: upload.last_progress() + timeout
                 await call.send(frame, last=True, upload=upload)
             elif not call.send_at_once(frame, last=True):
                 await call.send(frame, last=True)
             return await call.response()
+
+    def new_call_window(self) -> CallWindow | None:
+        """Return the window of a call that has begun to receive much, or None if the program has fixed it."""
+        size = self.options.stream_window
+        return CallWindow(self.receive_window, size) if isinstance(size, DefaultBytes) else None
 
     def forget(self, call: GrpcClientCall, error: RpcError | None) -> None:
         """Release the slot of a call that has ended, and report an error that calls for another server."""
@@ -353,10 +370,10 @@ class GrpcClientConnection:
         """Reset a call that the client gives up, and retire the connection if the call found it silent."""
         self.writer.reset(call.id)
         is_subscribed = call.method in SUBSCRIBE_METHODS and bool(call.leading)  # so it awaits no response
-        if not is_subscribed and self._now() >= self._activity.unanswered_since + MIN_UNANSWERED:
+        if not is_subscribed and self.now() >= self._activity.unanswered_since + MIN_UNANSWERED:
             self.retire()
             self.on_failure()
-        elif self._now() >= self._activity.last_received + call.max_silence:
+        elif self.now() >= self._activity.last_received + call.max_silence:
             self.retire()
 
 

@@ -1,9 +1,6 @@
 """The receiving half of a connection: handles each frame that arrives, and passes responses to their calls.
 
 Its methods are callbacks of the transport, and may run outside a task.
-
-Invariant: the connection's flow control window is replenished when data arrives, so a call that is not read
-delays no other.
 """
 
 from __future__ import annotations
@@ -36,11 +33,10 @@ from liftbridge.client.options import Options
 from liftbridge.protocol import http2
 from liftbridge.protocol.heartbeats import HEARTBEAT_HEADER, heartbeat_interval
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
+from liftbridge.protocol.http2_windows import WINDOW_PING, ConnectionWindow
 from liftbridge.protocol.names import SUBSCRIBE_METHODS
 
-_CONNECTION_WINDOW = http2.MAX_WINDOW
 _MAX_HEADER_BLOCK = 64 * 1024
-_WINDOW_UPDATE_THRESHOLD = 1 << 20  # send a connection WINDOW_UPDATE after receiving this many bytes
 _LENGTH = struct.Struct(">L")
 
 _STATUS_OF_RESET: dict[int, StatusCode] = {
@@ -58,8 +54,7 @@ def preface(stream_window: int) -> bytes:
         http2.SETTINGS_MAX_FRAME_SIZE: MAX_FRAME_SIZE,
         http2.SETTINGS_MAX_HEADER_LIST_SIZE: _MAX_HEADER_BLOCK,
     }
-    window = http2.window_update(0, _CONNECTION_WINDOW - http2.DEFAULT_WINDOW)
-    return http2.PREFACE + http2.settings(settings) + window
+    return http2.PREFACE + http2.settings(settings)
 
 
 class ReaderOwner(Protocol):
@@ -69,6 +64,7 @@ class ReaderOwner(Protocol):
     options: Options
     peer: PeerSettings
     writer: FrameWriter
+    receive_window: ConnectionWindow
 
     def on_settings(self) -> None: ...
 
@@ -99,7 +95,7 @@ class FrameReader:
         self._block: bytearray | None = None  # a header block that awaits CONTINUATION frames
         self._block_call = 0
         self._block_flags = 0
-        self._window_owed = 0
+        self._window = connection.receive_window
         self._handlers: dict[int, Callable[[int, int, http2.Buffer], None]] = {
             http2.DATA: self._on_data,
             http2.HEADERS: self._on_headers,
@@ -115,7 +111,9 @@ class FrameReader:
     def on_received(self, received: bytes) -> None:
         """Handle the frames that these bytes complete. Raises Http2ConnectionFailure."""
         activity = self._activity
-        activity.last_received = self._now()
+        now = self._now()
+        self._window.on_read(len(received), now - activity.last_received)
+        activity.last_received = now
         activity.unanswered_since = math.inf
         activity.received_in_tick += len(received)
         if not self._peer.have_arrived:
@@ -134,10 +132,8 @@ class FrameReader:
 
     def _on_data(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         size = len(payload)
-        self._window_owed += size
-        if self._window_owed >= _WINDOW_UPDATE_THRESHOLD:
-            self._writer.write(http2.window_update(0, self._window_owed))
-            self._window_owed = 0
+        if frames := self._window.on_data(size, self._activity.last_received):
+            self._writer.write(frames)
         call = self._calls.get(call_id)
         if call is None:
             return  # the call was cancelled
@@ -214,6 +210,7 @@ class FrameReader:
 
     def _on_settings(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if flags & http2.ACK:
+            self._window.on_settings_ack(self._now())
             return
         window = self._peer.call_window
         self._peer.update(dict(http2.parse_settings(payload)))
@@ -236,6 +233,9 @@ class FrameReader:
         if not flags & http2.ACK:
             self._peer.allows_pings = self._peer.allows_pings or payload == http2.LIVE_PING
             self._writer.write(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
+        elif payload == WINDOW_PING:
+            if frames := self._window.on_probe_answer(self._now()):
+                self._writer.write(frames)
         elif payload == PROBE_PING:
             self._writer.uplink.on_answer(self._now())
 
