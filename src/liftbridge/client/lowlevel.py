@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 from liftbridge.client._cluster.streams import requested
 from liftbridge.client._connections import header_blocks, socket_errors
 from liftbridge.client._connections.call import GrpcClientCall
+from liftbridge.client._connections.compression import ResponseCompression
 from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._connections.routing import RpcRouter, open_router
@@ -24,6 +25,7 @@ __all__ = [
     "AuthTokenProvider",
     "GrpcClientCall",
     "GrpcClientConnection",
+    "ResponseCompression",
     "RpcRouter",
     "header_blocks",
     "open_router",

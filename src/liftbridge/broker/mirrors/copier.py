@@ -19,15 +19,14 @@ Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
-from operator import attrgetter
 
 import trio
 from google.protobuf.message import DecodeError
 
+from liftbridge._log import CopiedMessages
 from liftbridge.broker.mirrors.creation import MirrorCreator
 from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError
 from liftbridge.broker.mirrors.history import LogDivergenceCheck, SourceDivergedError, start_of
@@ -41,6 +40,7 @@ from liftbridge.broker.mirrors.sources import (
 )
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter, report
 from liftbridge.broker.partition_health import PartitionProblemCause
+from liftbridge.broker.partitions.appended_copies import copies_of
 from liftbridge.client.errors import DeadlineExceededError, RpcError, UnavailableError
 from liftbridge.client.lowlevel import GrpcClientCall, GrpcClientConnection
 from liftbridge.core.metadata.model import MirrorDivergenceResult
@@ -48,11 +48,10 @@ from liftbridge.core.offset_ranges import OffsetRanges, joined, overlap
 from liftbridge.log import LogError
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.coverage import LATEST, Cause, Inventory
-from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.protocol.names import GAPS_HEADER
 from liftbridge.protocol.reader_state import STATE_HEADER, ReaderState
 from liftbridge.protocol.reasons import Reason
+from liftbridge.protocol.record_batches import RECORDS_TAG
 from liftbridge.stream_state.messages import decode_stored
 from liftbridge.util.backoff import ExponentialBackoff
 
@@ -63,6 +62,9 @@ MAX_BACKOFF = 2.0
 PROBLEM_DELAY = 5.0
 # After this long without a message, the copier checks whether its subscription has stalled.
 IDLE_TIMEOUT = 3.0
+# Every partition may have an incomplete batch in memory, so those of a stream share this size.
+STREAM_BATCH_BYTES = 8 << 20
+MIN_BATCH_BYTES = 64 << 10
 MISSED_DELETIONS = "has removed deletions before they were copied, so deleted keys may still have values here"
 MISSED_MESSAGES = (
     "has removed uncopied messages by retention or a purge, so deleted keys may still have values here"
@@ -86,13 +88,12 @@ class _SourceSubscription:
 
     source: MirrorSourceStreamClient
     connection: GrpcClientConnection
-    call: GrpcClientCall
     stop: int | None
     metadata: SourceStreamMetadata
     history: LogDivergenceCheck
     unclean_epoch: int
     gap_follows: bool = False
-    held: list[api_pb2.Message] = field(default_factory=list)
+    held: CopiedMessages = field(default_factory=copies_of)
     lost: OffsetRanges = ()
     lost_known_to: int = 0
     start: int = LATEST
@@ -201,19 +202,23 @@ class MirrorMessageCopier:
         stop = there.highWatermark if there.highWatermark >= next_offset and not self._caught_up else None
         self._caught_up = False
         anchor = await target.last_message()
-        call = await connection.call("Subscribe", metadata={GAPS_HEADER: "1"})
+        request = self._request(metadata, start_of(anchor, next_offset), stop)
+        call = None
         try:
-            first = await self._subscribe(call, source.name, start_of(anchor, next_offset), stop)
+            call, first = await self._subscribe(source, connection, request)
             metadata = await source.metadata(connection, self._number, trio.current_time())
             there = metadata.stream.partitions[self._number]
             doubtful = there.uncleanEpoch > target.mirror().check_of(self._number).unclean_epoch
             history = LogDivergenceCheck(anchor, next_offset, doubtful=doubtful)
             history.check_end(end_of(there))
             reading = _SourceSubscription(
-                source, connection, call, stop, metadata, history, there.uncleanEpoch * doubtful
+                source, connection, stop, metadata, history, there.uncleanEpoch * doubtful
             )
-            await self._keep_start(call)
-            await self._read(reading, first)
+            if call is None:
+                await self._reach_stop(reading, removed=True)
+            else:
+                await self._keep_start(call)
+                await self._read(reading, call, first)
         except RpcError as error:
             if error.reason != Reason.DELETIONS_MISSED or not target.partition.settings.log.compact:
                 raise
@@ -221,7 +226,8 @@ class MirrorMessageCopier:
         except SourceDivergedError as error:
             await target.keep(MirrorDivergenceResult(self._number, divergence=str(error)))
         finally:
-            call.cancel()
+            if call is not None:
+                call.cancel()
 
     async def _keep_start(self, call: GrpcClientCall) -> None:
         """Before the first message, record which deletions of the source the mirror never needs."""
@@ -229,22 +235,18 @@ class MirrorMessageCopier:
         if state and state.clean_at_start and not self._target.next_offset:
             await self._target.keep(MirrorDivergenceResult(self._number, clean_at_start=state.clean_at_start))
 
-    async def _subscribe(
-        self, call: GrpcClientCall, stream: str, start: int, stop: int | None
-    ) -> list[bytes] | None:
-        """Send the request and wait for the subscription to be established. Raises RpcError.
-
-        Returns the messages that arrived with the handshake, or None if the source has removed everything up
-        to the stop offset.
-        """
+    def _request(
+        self, metadata: SourceStreamMetadata, start: int, stop: int | None
+    ) -> api_pb2.SubscribeRequest:
         request = api_pb2.SubscribeRequest(
-            stream=stream,
+            stream=metadata.stream.name,
             partition=self._number,
             startPosition=api_pb2.OFFSET,
             startOffset=start,
             resume=True,
             keepPaused=True,
             forCopy=True,
+            maxBatchBytes=max(MIN_BATCH_BYTES, STREAM_BATCH_BYTES // len(metadata.stream.partitions)),
         )
         target = self._target
         if target.next_offset and target.partition.settings.log.compact:
@@ -254,23 +256,33 @@ class MirrorMessageCopier:
         if stop is not None:
             request.stopPosition = api_pb2.STOP_OFFSET
             request.stopOffset = stop
+        return request
+
+    async def _subscribe(
+        self,
+        source: MirrorSourceStreamClient,
+        connection: GrpcClientConnection,
+        request: api_pb2.SubscribeRequest,
+    ) -> tuple[GrpcClientCall | None, list[bytes]]:
+        """Return an established call, and the responses that arrived with its handshake. Raises RpcError.
+
+        There is no call if the source has removed everything up to the stop offset.
+        """
         with trio.move_on_after(RESPONSE_TIMEOUT):
-            await call.send(message_frame(request.SerializeToString()), last=True)
             try:
-                return (await call.receive())[1:]
+                return await source.subscribe(connection, request)
             except RpcError as error:
-                if stop is not None and error.reason == Reason.EMPTY_RANGE:
-                    return None
+                if request.stopPosition == api_pb2.STOP_OFFSET and error.reason == Reason.EMPTY_RANGE:
+                    return None, []
                 raise
         raise DeadlineExceededError.of(
             Reason.DEADLINE_EXCEEDED, "the server timed out: it does not answer a subscription"
         )
 
-    async def _read(self, reading: _SourceSubscription, arrived: list[bytes] | None) -> None:
+    async def _read(
+        self, reading: _SourceSubscription, call: GrpcClientCall, arrived: list[bytes] | None
+    ) -> None:
         """Store incoming messages until the subscription ends or has to be replaced."""
-        if arrived is None:
-            await self._reach_stop(reading, removed=True)
-            return
         source = reading.source
         heard = trio.current_time()
         while self._sources.has(source.source):
@@ -284,7 +296,7 @@ class MirrorMessageCopier:
                 await self._apply_source_metadata(source, reading.metadata)
                 if trio.current_time() >= heard + IDLE_TIMEOUT and await self._is_stalled(reading):
                     return
-            arrived = await self._receive(reading)
+            arrived = await self._receive(reading, call)
             if arrived is None:
                 return
 
@@ -294,14 +306,14 @@ class MirrorMessageCopier:
             return True
         return await reading.source.is_deposed(self._number, there.leader)
 
-    async def _receive(self, reading: _SourceSubscription) -> list[bytes] | None:
+    async def _receive(self, reading: _SourceSubscription, call: GrpcClientCall) -> list[bytes] | None:
         """Return the next messages: [] if a metadata poll is due, None if the call ended normally."""
         try:
             with trio.move_on_at(
                 max(reading.metadata.asked + METADATA_POLL_INTERVAL, trio.current_time() + 0.1)
             ):
                 await self._target.wait_for_room()
-                if arrived := await reading.call.receive():
+                if arrived := await call.receive():
                     return arrived
                 raise UnavailableError.of(
                     Reason.UNAVAILABLE, "the server reported no error, but it has ended the subscription"
@@ -328,31 +340,27 @@ class MirrorMessageCopier:
             if not has_content:
                 reading.gap_follows = True
                 continue
-            encoded = list(items)
-            messages = list(map(decode_stored, encoded))
+            responses = list(items)
             if reading.gap_follows:
                 reading.gap_follows = False
-                await self._skip_to(reading, messages.pop(0).offset, removed=True)
-            reading.history.check_messages(messages)
+                await self._skip_to(reading, decode_stored(responses.pop(0)).offset, removed=True)
+            messages = reading.held
+            _add_responses(messages, responses)
+            if messages and not reading.history.confirmed:
+                reading.history.check_messages([decode_stored(messages.encoded(0))])
             self._check_keyed(messages)
             await self._keep_confirmation(reading)
-            messages = reading.held + messages
-            whole = len(messages)
-            while whole and messages[whole - 1].continued:
-                whole -= 1
-            reading.held = messages[whole:]
-            await self._store(reading, messages[:whole], sum(map(len, encoded)))
+            reading.held = messages.split_incomplete()
+            await self._store(reading, messages)
         await trio.lowlevel.checkpoint()  # let other tasks run even if more messages are already waiting
 
-    async def _store(
-        self, reading: _SourceSubscription, messages: Sequence[api_pb2.Message], size: int
-    ) -> None:
+    async def _store(self, reading: _SourceSubscription, messages: CopiedMessages) -> None:
         """Store messages, and record which offsets before or between them the source has lost."""
         first = self._target.next_offset
-        end = messages[-1].offset + 1 if messages else first
-        new = len(messages) - bisect_left(messages, first, key=attrgetter("offset"))
+        end = messages.offset(-1) + 1 if messages else first
+        new = len(messages) - messages.index_of(first)
         lost = await self._lost_in_source(reading, first, end) if new < end - first else ()
-        await self._target.store(messages, size, reading.start)
+        await self._target.store(messages, reading.start)
         await self._target.record_missing(lost)
 
     async def _lost_in_source(self, reading: _SourceSubscription, first: int, end: int) -> OffsetRanges:
@@ -374,12 +382,12 @@ class MirrorMessageCopier:
                 reading.start = max(leading, default=0)
         return overlap(reading.lost, [(first, end)])
 
-    def _check_keyed(self, messages: Sequence[api_pb2.Message]) -> None:
+    def _check_keyed(self, messages: CopiedMessages) -> None:
         """Raise MirrorError if appends arrive before the mirror has become keyed like its source."""
         followed = self._target.mirror().followed
         if self._target.partition.log.options.keyed or followed is None or "keyed" in followed.own:
             return
-        if any(message.continued for message in messages):
+        if messages.has_appends:
             raise MirrorError(
                 PartitionProblemCause.MIRROR_STOPPED,
                 "the source has become keyed, and the mirror has not adopted that setting yet",
@@ -392,9 +400,9 @@ class MirrorMessageCopier:
             raise SourceDivergedError(MISSED_MESSAGES)
         await self._keep_confirmation(reading)
         held = reading.held
-        reading.held = []
+        reading.held = copies_of()
         if not removed:  # the rest of this append has expired or was erased
-            await self._store(reading, held, 0)
+            await self._store(reading, held)
         lost = () if removed else await self._lost_in_source(reading, self._target.next_offset, offset)
         await self._target.skip_to(offset, reading.start, removed=removed)
         await self._target.record_missing(lost)
@@ -407,3 +415,15 @@ class MirrorMessageCopier:
         if reading.unclean_epoch and reading.history.confirmed:
             await self._target.keep(MirrorDivergenceResult(self._number, reading.unclean_epoch))
             reading.unclean_epoch = 0
+
+
+def _add_responses(messages: CopiedMessages, responses: Sequence[bytes]) -> None:
+    """Add batches, or the single messages of a source before release 0.6.0. Raises DecodeError."""
+    try:
+        if responses and responses[0].startswith(RECORDS_TAG):
+            for batch in responses:
+                messages.add_batch(batch)
+        else:
+            messages.add_messages(responses)
+    except ValueError as error:
+        raise DecodeError(f"the source has sent an invalid message: {error}") from error

@@ -29,13 +29,22 @@ from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError, source_error
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.client import Client, tls_context
-from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError
-from liftbridge.client.lowlevel import AuthTokenProvider, GrpcClientConnection, RpcRouter, open_router
+from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError, UnsupportedError
+from liftbridge.client.lowlevel import (
+    AuthTokenProvider,
+    GrpcClientCall,
+    GrpcClientConnection,
+    ResponseCompression,
+    RpcRouter,
+    open_router,
+)
 from liftbridge.client.options import Options
 from liftbridge.core.metadata.model import MirrorRecord
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
 from liftbridge.proto.backup_pb2 import State
+from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.names import GAPS_HEADER
 from liftbridge.protocol.reasons import Reason
 from liftbridge.stream_state.state import ExportedStream, export_stream
 from liftbridge.util.file_watch import FileState, state_of
@@ -57,6 +66,7 @@ _logger = logging.getLogger("liftbridge.mirrors")
 class _SourceConnections:
     router: RpcRouter
     stack: AsyncExitStack
+    compression: ResponseCompression = field(default_factory=lambda: ResponseCompression("zstd"))
     users: int = 0
     streams: dict[tuple[str, int], MirrorSourceStreamClient] = field(default_factory=dict)
 
@@ -137,7 +147,7 @@ class MirrorSourceRegistry:
         async with self._linked(source) as link:
             key = mirror.stream, mirror.creation_ns
             if key not in link.streams:
-                link.streams[key] = MirrorSourceStreamClient(source, link.router, *key)
+                link.streams[key] = MirrorSourceStreamClient(source, link, *key)
             stream = link.streams[key]
             stream.users += 1
             try:
@@ -216,12 +226,13 @@ def end_of(partition: api_pb2.PartitionMetadata) -> int:
 class MirrorSourceStreamClient:
     """A client for one stream in a source cluster. All partitions of the mirror share its metadata cache."""
 
-    def __init__(self, source: MirrorSource, router: RpcRouter, name: str, creation_ns: int) -> None:
+    def __init__(self, source: MirrorSource, link: _SourceConnections, name: str, creation_ns: int) -> None:
         self.source = source
-        self.router = router
+        self.router = link.router
         self.name = name
-        self.client = Client(router, OPTIONS)
+        self.client = Client(link.router, OPTIONS)
         self.users = 0
+        self._compression = link.compression
         self._creation_ns = creation_ns
         # Keyed by the connection and the id of the server that responded.
         self._cached: dict[tuple[GrpcClientConnection, str], SourceStreamMetadata] = {}
@@ -237,6 +248,26 @@ class MirrorSourceStreamClient:
         except LiftbridgeError as error:
             self.router.forget_after(error, self.name)
             raise source_error(self.source.name, self.name, error) from error
+
+    async def subscribe(
+        self, connection: GrpcClientConnection, request: api_pb2.SubscribeRequest
+    ) -> tuple[GrpcClientCall, list[bytes]]:
+        """Return an established call, and the responses that arrived with its handshake. Raises RpcError.
+
+        The responses are batches if the source has them, and are compressed on the link if it can do that.
+        """
+        while True:
+            method = "Subscribe" if "SubscribeBatches" in connection.unsupported else "SubscribeBatches"
+            call = await connection.call(method, metadata={GAPS_HEADER: "1", **self._compression.metadata})
+            call.compression = self._compression
+            try:
+                await call.send(message_frame(request.SerializeToString()), last=True)
+                return call, (await call.receive())[1:]
+            except BaseException as error:
+                call.cancel()
+                if method == "Subscribe" or not isinstance(error, UnsupportedError):
+                    raise
+                connection.unsupported.add(method)
 
     async def metadata(
         self, connection: GrpcClientConnection, number: int, since: float

@@ -13,13 +13,14 @@ Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import trio
 
+from liftbridge._log import CopiedMessages
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
-from liftbridge.broker.partitions.appended_copies import append_copies
+from liftbridge.broker.partitions.appended_copies import append_copies, copies_of
 from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
@@ -93,16 +94,13 @@ class MirrorWriter:
         if self._data.high_watermark + 1 >= self.next_offset:
             self._uncommitted = 0
 
-    async def store(self, messages: Sequence[api_pb2.Message], size: int, start: int) -> None:
-        """Append the messages that the log does not have yet.
-
-        `size` is the byte size of `messages`, and `start` the offset at which the source's log begins.
-        """
-        if messages and messages[-1].offset >= self.next_offset:
-            await self._begin_at(messages[0].offset, start)
+    async def store(self, messages: CopiedMessages, start: int) -> None:
+        """Append the messages that the log does not have yet. The source's log begins at `start`."""
+        if messages and messages.offset(-1) >= self.next_offset:
+            await self._begin_at(messages.offset(0), start)
             append_copies(self._leading, self._data.log, messages)
-            self._data.received.record(messages[-1].timestamp)
-            self._uncommitted += size
+            self._data.received.record(messages.timestamp(-1))
+            self._uncommitted += messages.size
             self.appended_at = trio.current_time()
 
     async def skip_to(self, offset: int, start: int, *, removed: bool) -> None:
@@ -113,7 +111,7 @@ class MirrorWriter:
         await self._begin_at(offset, offset if removed else start)
         first = self.next_offset
         if offset > first:
-            append_copies(self._leading, self._data.log, (), offset)
+            append_copies(self._leading, self._data.log, copies_of(), offset)
             self.appended_at = trio.current_time()
             if removed:
                 self._missed(offset - first)

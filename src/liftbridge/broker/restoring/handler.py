@@ -32,11 +32,12 @@ from collections.abc import Iterable
 import trio
 from google.protobuf.message import DecodeError
 
+from liftbridge._log import CopiedMessages
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
 from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.forwarding.errors import not_leader
-from liftbridge.broker.partitions.appended_copies import append_copies
+from liftbridge.broker.partitions.appended_copies import append_copies, copies_of
 from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.availability import led_elsewhere_error
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
@@ -288,7 +289,7 @@ class RestoreHandler:
             if not partition.metadata.readonly:
                 text = f"{partition} accepts messages, so none can be restored; begin the restore again"
                 raise rpc_error(Reason.ABORTED, text)
-            first = messages[0].offset if messages else request.next_offset
+            first = messages.offset(0) if messages else request.next_offset
             if 0 < request.emptied <= MAX_OFFSET_GAP:
                 first -= request.emptied
             if replica_log.log.next_offset == 0 and first > 0:
@@ -370,17 +371,11 @@ def _check_restore(stream: StreamRecord, restore_id: bytes, created: int) -> Non
         raise rpc_error(Reason.ABORTED, text)
 
 
-def _messages_of(encoded: Iterable[bytes]) -> list[api_pb2.Message]:
+def _messages_of(encoded: Iterable[bytes]) -> CopiedMessages:
     try:
-        messages = [api_pb2.Message.FromString(each) for each in encoded]
-    except DecodeError as error:
-        raise invalid(f"a message to restore cannot be decoded: {error}") from error
-    last = -1
-    for message in messages:
-        if message.offset <= last:
-            raise invalid(f"offset {message.offset} comes after offset {last}; offsets must ascend")
-        last = message.offset
-    return messages
+        return copies_of(encoded)
+    except ValueError as error:
+        raise invalid(f"a message to restore cannot be decoded, or is out of order: {error}") from error
 
 
 def _not_stored(partition: PartitionReplica, error: Exception) -> RpcFailedError:

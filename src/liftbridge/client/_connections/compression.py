@@ -35,3 +35,17 @@ class ConnectionCompression:
     def compress(self, messages: bytes | memoryview) -> bytes | memoryview:
         """Compress those of the whole length-prefixed messages that are large enough and shrink."""
         return compress_messages(self._request_codec, memoryview(messages)) or messages
+
+
+class ResponseCompression(ConnectionCompression):
+    """Compression of the responses alone, which even servers before 0.5.0 tolerate, since they ignore it.
+
+    A call that is opened with `metadata` must get this object as its `compression`.
+    """
+
+    def __init__(self, encoding: str) -> None:
+        super().__init__(encoding, takes_zstd=True)
+        self.metadata = {"grpc-accept-encoding": encoding, COMPRESSION_METADATA: encoding}
+
+    def compress(self, messages: bytes | memoryview) -> bytes | memoryview:
+        return messages

@@ -24,13 +24,12 @@ from fuzz_targets.memory import scratch
 from fuzz_targets.script import Script
 from fuzz_targets.strict_protobuf import parse
 from liftbridge._log import BatchBuilder, GoServerLogParser, LogSegment, crc32c, read_frames_backwards
-from liftbridge.broker.partitions.appended_copies import _add as add_copy
+from liftbridge.broker.partitions.appended_copies import copies_of
 from liftbridge.broker.partitions.reading.decoding import messages_in
 from liftbridge.log import layout
 from liftbridge.native import _wire as wire
 from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.protocol.names import ADDED_HEADERS
-from liftbridge.stream_state.messages import decode_stored
 
 INSTRUMENTED = ("fuzz_targets.encodings",)
 MAX_LENGTH = 512
@@ -227,14 +226,15 @@ def by_copy(script: Script) -> list[Content]:
     """As restores and mirrors store messages."""
     data = Encoder(script).message(api_pb2.Message.DESCRIPTOR)
     expected = decoded("Message", data)
-    try:
-        message = decode_stored(data)
-    except DecodeError:
-        assert expected is None
-        return []
-    message.timestamp = ingest.NOW
     builder = BatchBuilder()
-    add_copy(builder, message)
+    try:
+        copies_of([data])  # the appended fields must not complete a truncated message
+    except ValueError as error:
+        if "must ascend" not in str(error):
+            assert expected is None
+            return []
+    position = api_pb2.Message(offset=1, timestamp=ingest.NOW).SerializeToString()
+    copies_of([data + position]).fill(builder, 0, LIMIT)
     stored = read_back(builder)
     assert expected is None or stored == [content_of(expected.key, expected)]
     return stored

@@ -30,6 +30,7 @@ from functools import partial
 
 import trio
 
+from liftbridge._log import CopiedMessages
 from liftbridge.broker.datadir.free_space import write_trial
 from liftbridge.broker.partition_health import (
     PartitionHealthProblem,
@@ -48,7 +49,6 @@ from liftbridge.core.replication.nats_intake import LEADING, IntakeState
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import BatchCommitter
 from liftbridge.net.poller import recheck_deadlines
-from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import Reason
 
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
@@ -402,11 +402,11 @@ class LeaderRole(ReplicaRole):
             self.followers.begins_anew()
         self._commit_appended()
 
-    def check_key(self, key: bytes) -> None:
-        """Raise ValueError if a keyed stream keeps this key in another partition."""
+    def check_keys(self, messages: CopiedMessages, first: int) -> None:
+        """Raise ValueError if a keyed stream keeps a key, from index `first` on, in another partition."""
         stream = self._replica.stream
         own = self._replica.metadata.id
-        if key and stream.refuses_misplaced_keys and partition_of_key(key, len(stream.partitions)) != own:
+        if stream.refuses_misplaced_keys and messages.has_misplaced_key(first, own, len(stream.partitions)):
             raise ValueError("its key belongs to another partition, so the copy cannot be keyed")
 
     @property
