@@ -10,6 +10,7 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBrokerOperation,
     WithdrawReplicasOperation,
 )
+from liftbridge.core.metadata.replica_operations import AlterIsrOperation, IsrChange
 from liftbridge.core.metadata.stalled import LeaderStall
 
 SESSION = 3.0
@@ -54,6 +55,23 @@ def test_new_leader_is_one_of_the_reporting_followers():
     assert operation.suggested == ((STREAM, 0, "c"),)
     cluster.apply(operation)
     assert cluster.partition.leader == "c"
+
+
+def test_report_from_before_a_follower_was_in_sync_does_not_count():
+    """A follower whose link has been repaired can join the ISR before it withdraws its report."""
+    cluster = Reported("ab")
+    cluster.apply(WithdrawReplicasOperation("b", cluster.epoch("b"), (WHERE,)))
+    cluster.says("b")
+    partition = cluster.partition
+    members = tuple((name, cluster.epoch(name)) for name in "ab")
+    cluster.apply(
+        AlterIsrOperation((IsrChange(*WHERE, partition.epoch, "a", partition.leader_epoch, members),))
+    )
+    cluster.says("b")
+    assert cluster.decided() == []
+    cluster.says()
+    cluster.says("b")
+    assert len(cluster.decided()) == 1
 
 
 def test_fenced_follower_does_not_delay_the_decision():

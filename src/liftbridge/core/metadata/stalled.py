@@ -13,6 +13,7 @@ Invariants:
 - A report counts for the leader epoch that it names, and for the run of the broker that sent it.
 - A report counts only while the broker repeats it in every heartbeat.
 - Brokers that are not active do not count. Those that are not in sync count only if the leader cannot commit.
+- A report that a broker has made out of sync does not count once it is in sync, which refutes that report.
 - An eligible replica is elected only if its process has been in sync, because a restart may lose messages.
 - A replaced leader does not return this way until a follower is in sync, so the leadership cannot circle.
 - The proposed operation names the leader epoch too, so it changes nothing if another replica leads by then.
@@ -20,7 +21,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -53,11 +54,15 @@ class _Replacement(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _StallReport:
-    """A broker's latest report of stalled leaders."""
+    """A broker's latest report of stalled leaders.
+
+    `out_of_sync` has the partitions in whose ISR the broker was missing since it began to report them.
+    """
 
     broker_epoch: int
     time: float
     stalled: Mapping[PartitionKey, LeaderStall]
+    out_of_sync: Set[PartitionKey]
 
 
 class StalledLeaderTracker:
@@ -79,10 +84,15 @@ class StalledLeaderTracker:
         self, broker: str, broker_epoch: int, stalled: Mapping[PartitionKey, LeaderStall], now: float
     ) -> bool:
         """Record the stalled leaders that a broker's heartbeat reports. Return whether there are any."""
+        earlier = self._reports.pop(broker, None)
         if stalled:
-            self._reports[broker] = _StallReport(broker_epoch, now, stalled)
-        else:
-            self._reports.pop(broker, None)
+            out_of_sync = {
+                where
+                for where, stall in stalled.items()
+                if (earlier is not None and where in earlier.out_of_sync and earlier.stalled[where] == stall)
+                or ((partition := self._partition(where)) is not None and broker not in partition.isr)
+            }
+            self._reports[broker] = _StallReport(broker_epoch, now, stalled, out_of_sync)
         return bool(stalled)
 
     def poll(self, now: float) -> list[WithdrawReplicasOperation]:
@@ -164,7 +174,11 @@ class StalledLeaderTracker:
         }
         if len(partition.isr) > 1:
             in_sync = [broker for broker in followers if broker in partition.isr]
-            reporting = [broker for broker in in_sync if broker in witnesses]
+            reporting = [
+                broker
+                for broker in in_sync
+                if broker in witnesses and where not in self._reports[broker].out_of_sync
+            ]
             return reporting if 2 * len(reporting) > len(in_sync) else []
         stream = self._state.stream_by_id(where[0])
         assert stream is not None
