@@ -1,7 +1,15 @@
 """Some links between servers fail while others work, so that nobody is cut off from a majority."""
 
+import itertools
+from contextlib import asynccontextmanager, suppress
+
 import pytest
 import trio
+from virtual_cluster import servers
+from virtual_cluster.calls import all_values, create, isr, poll_for, reassign, send, status
+from virtual_cluster.group_log import replica_of
+from virtual_cluster.link_faults import LINK_FAULTS, break_link
+from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import (
     STREAM,
@@ -17,6 +25,139 @@ from virtual_cluster.steps import (
     within,
 )
 from virtual_cluster.world import world
+
+from liftbridge.proto import api_pb2
+
+# One broken link.
+
+MAX_PAUSE = 10
+# The leader, the other end of its broken link, and the replicas. The first controller is s1.
+ROLES = {
+    "leader-follower": ("s2", "s3", ["s1", "s2", "s3"]),
+    "controlling-leader": ("s1", "s2", ["s1", "s2", "s3"]),
+    "controlling-follower": ("s2", "s1", ["s1", "s2", "s3"]),
+    "only-follower": ("s2", "s3", ["s2", "s3"]),
+    "only-follower-controls": ("s2", "s1", ["s1", "s2"]),
+    "controller-without-replica": ("s2", "s1", ["s2", "s3"]),
+}
+
+
+async def form(cluster, leader, replicas, size=3):
+    """Form a cluster with the default of returning leaderships, and a stream that can lose one replica."""
+    await servers.form_quiet(cluster, {"clustering.leader.rebalance.enabled": True}, size=size)
+    await create("s1", replicationFactor=len(replicas), minIsr={"value": len(replicas) - 1})
+    await reassign("s1", replicas)
+    await servers.wait_isr(cluster, *replicas)
+    await servers.choose_leader(cluster, leader)
+
+
+@asynccontextmanager
+async def publishing_through(*names):
+    """Publish through each server with both ack policies, and check the pauses and the acked messages."""
+    acked = []
+
+    async def publish(name, policy):
+        for number in itertools.count():
+            value = f"{name} {policy} {number}".encode()
+            with within(MAX_PAUSE, f"{value.decode()} is acked"):
+                while value not in acked:
+                    with suppress(CallEndedError):
+                        await send(name, value, ackPolicy=policy)
+                        acked.append(value)
+                    await trio.sleep(0 if value in acked else 0.1)
+            if is_done:
+                return
+            await trio.sleep(0.5)
+
+    is_done = False
+    async with trio.open_nursery() as tasks:
+        for name, policy in itertools.product(names, (api_pb2.ALL, api_pb2.LEADER)):
+            tasks.start_soon(publish, name, policy)
+        await trio.sleep(1)
+        yield
+        is_done = True
+    await send(names[0], b"last")
+    assert set(acked) <= set(await all_values(names[0]))
+
+
+async def unreachable_pairs(name):
+    return {
+        frozenset((broker.id, problem.peer))
+        for broker in (await status(name)).brokers
+        for problem in broker.problems
+        if problem.cause == "unreachable"
+    }
+
+
+def single_link_cases():
+    """Return all combinations, of which one for each pair of roles and each fault is not marked as long."""
+    quick = set(zip(ROLES, LINK_FAULTS, itertools.cycle("353"), itertools.cycle(("0.15", "0.001"))))
+    cases = [(*each, "3", "0.15") for each in itertools.product(ROLES, LINK_FAULTS)]
+    cases += [(roles, "silent", "5", "0.001") for roles in ROLES]
+    return [
+        pytest.param(*case, marks=() if case in quick else pytest.mark.long)
+        for case in sorted({*quick, *cases})
+    ]
+
+
+@pytest.mark.parametrize(("roles", "fault", "size", "round_trip"), single_link_cases())
+@scenario
+async def test_broken_link_pauses_acks_briefly_and_moves_no_leader(cluster, roles, fault, size, round_trip):
+    leader, other, replicas = ROLES[roles]
+    await form(cluster, leader, replicas, int(size))
+    for name in cluster.names:
+        cluster.network.link(name, cluster.others(name), float(round_trip))
+    began = world.now()
+    async with publishing_through(leader, other):
+        break_link(cluster, fault, leader, other)
+        await trio.sleep(25)  # followers report their leader after 15 s
+        assert await unreachable_pairs(other) == {frozenset((leader, other))}
+        # A follower opens its link itself, so it does not matter whether it accepts connections.
+        lost = set() if fault == "reset-from-first" else {other}
+        assert await isr(leader) == set(replicas) - lost
+        cluster.network.heal()
+        await servers.wait_isr(cluster, *replicas)
+    await poll_for(set(), lambda: unreachable_pairs(other))
+    assert leaderships(since=began) == []
+    assert sum("passing on the role of the controller" in line for line in world.lines) <= 1
+
+
+@scenario
+async def test_link_that_is_already_broken_delays_a_new_leader_briefly(cluster):
+    await form(cluster, "s1", ["s1", "s2", "s3"])
+    cluster.network.cut("s2", "s3")
+    async with publishing_through("s1", "s3"):
+        await servers.choose_leader(cluster, "s2")
+        await poll_for({"s1", "s2"}, lambda: isr("s1"))
+
+
+@scenario
+async def test_controller_keeps_its_role_if_the_server_with_more_links_is_impaired(cluster):
+    await form(cluster, "s2", ["s1", "s2", "s3"])
+    cluster.disks["s3"].fill()
+    await send("s2", b"finds the disk full")
+    await servers.wait_isr(cluster, "s1", "s2")
+    cluster.network.cut("s1", "s2")
+    await servers.wait_state("s1", "s2", "FENCED")
+    assert (await status("s1")).controller == "s1"
+
+
+@scenario
+async def test_saturated_link_does_not_count_as_broken(cluster):
+    """The backlog takes twice as long as a leader waits for a follower without a link."""
+    await form(cluster, "s2", ["s1", "s2", "s3"])
+    for name in "s1", "s3":
+        cluster.network.link("s2", [name], 0.15, 250_000)
+    began = len(world.lines)
+    epoch = replica_of(cluster, "s2").metadata.epoch
+    async with trio.open_nursery() as tasks:
+        for _ in range(125):
+            tasks.start_soon(send, "s2", bytes(16_000))
+    assert replica_of(cluster, "s2").metadata.epoch == epoch
+    assert not [line for line in world.lines[began:] if "passing on the role" in line]
+
+
+# Several broken links.
 
 
 async def start(cluster, leader):

@@ -19,6 +19,7 @@ from virtual_cluster.calls import (
     subscription,
     values,
 )
+from virtual_cluster.link_faults import LINK_FAULTS, break_link
 from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, form_quiet, restart, wait_isr, wait_log
@@ -31,14 +32,6 @@ from liftbridge.proto import api_pb2
 CURSORS = "__cursors"
 SETTINGS = {"cursors.stream.partitions": 1, "clustering.min.insync.replicas": 2}
 DEAD_LETTERS = f"{STREAM}.dead"
-FAULTS = {
-    "silent": [("cut", "s2", "s3")],
-    "silent-from-s2": [("cut_one_way", "s2", "s3")],
-    "silent-from-s3": [("cut_one_way", "s3", "s2")],
-    "reset": [("refuse", "s2", "s3"), ("refuse", "s3", "s2")],
-    "reset-from-s2": [("refuse", "s2", "s3")],
-    "reset-from-s3": [("refuse", "s3", "s2")],
-}
 
 
 async def form(cluster, settings=None, size=3):
@@ -55,18 +48,13 @@ async def lead(cluster, name, stream):
     await choose_leader(cluster, name, stream)
 
 
-def break_link(cluster, fault="silent"):
-    for method, *servers in FAULTS[fault]:
-        getattr(cluster.network, method)(*servers)
-
-
 async def break_link_and_settle(cluster, fault="silent"):
     """Break the link, and wait until the replicas that it cuts from their leaders are out of sync."""
-    break_link(cluster, fault)
-    await trio.sleep(25)
+    break_link(cluster, fault, "s2", "s3")
+    await trio.sleep(10)
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", LINK_FAULTS)
 @scenario
 async def test_queues_cursors_and_commands_work_at_both_ends(cluster, fault):
     await form(cluster)
@@ -98,10 +86,10 @@ async def test_running_worker_continues_and_no_job_is_repeated(cluster):
     async with cluster.client("s2") as client, client.queue(STREAM, group="g") as jobs:
         for offset in range(6):
             if offset == 2:
-                break_link(cluster)
+                break_link(cluster, "silent", "s2", "s3")
             if offset == 4:
                 cluster.network.heal()
-            with within(25, f"job {offset} is done"):
+            with within(10, f"job {offset} is done"):
                 job = await anext(jobs)
                 await job.done()
             assert (job.offset, job.delivery) == (offset, 1)

@@ -85,6 +85,11 @@ class FailureDetectionTimeouts:
         return self.session / 2
 
     @property
+    def broken_link(self) -> float:
+        """A leader gives up a follower after this time without a link. A dead one is fenced sooner."""
+        return self.session * 4 / 3
+
+    @property
     def election(self) -> float:
         """The Raft election timeout. Each node waits a random time between this value and twice as long."""
         return self.session / 6

@@ -37,6 +37,15 @@ def test_broker_without_heartbeats_for_the_session_time_is_fenced():
     assert cluster.partition.leader == "b"
 
 
+@pytest.mark.parametrize(("postponed", "silence"), [(1.0, 3.0), (4.0, 4.0), (100.0, 6.0)])
+def test_fence_is_postponed_by_at_most_another_session(postponed, silence):
+    cluster = Controlled()
+    cluster.up = {"b", "c"}
+    cluster.control.postpone_fence("a", cluster.now + postponed)
+    assert cluster.run(silence - TICK) == []
+    assert cluster.run(TICK) == [FenceBrokerOperation("a", cluster.epoch("a"))]
+
+
 def test_next_due_is_in_time_for_the_end_of_a_session():
     cluster = Controlled()
     end = cluster.now + 3.0

@@ -11,6 +11,7 @@ from liftbridge.core.metadata.health import (
     Condition,
     Verdict,
     judge,
+    judge_links,
 )
 
 NONE, NO_NATS, SLOW_NETWORK, SLOW_DISK, CANNOT_STORE = Impairment
@@ -85,3 +86,18 @@ def test_probation_doubles_after_each_relapse_until_the_server_is_forgiven():
         polls_until(verdict, SLOW_DISK)
         probations.append(polls_until(verdict, NONE))
     assert probations == [20, 40, 80, 160, MAX_PROBATION_POLLS, MAX_PROBATION_POLLS, FIRST_PROBATION_POLLS]
+
+
+@pytest.mark.parametrize(
+    ("followers", "unlinked", "given_up"),
+    [
+        (2, {"b": 3.9}, []),
+        (2, {"b": 4}, ["b"]),
+        (1, {"b": 4}, ["b"]),
+        (2, {"b": 9, "c": 0}, []),
+        (4, {"b": 9, "c": 4}, ["b", "c"]),
+        (4, {"b": 9, "c": 9, "d": 9}, []),
+    ],
+)
+def test_leader_gives_up_followers_without_a_link_unless_they_could_replace_it(followers, unlinked, given_up):
+    assert judge_links(followers, unlinked, 4) == given_up

@@ -435,6 +435,14 @@ def test_straggler_leaves_the_isr_in_favour_of_a_live_successor(
     assert (change and [name for name, _ in change.isr]) == (["a", "b"] if is_removed else None)
 
 
+def test_unreachable_follower_leaves_the_isr_unless_the_leader_needs_a_successor():
+    machine, _ = leader_with_tail()
+    machine.begin_handover()
+    assert machine.propose(10.0, unreachable=["c"]) is None
+    machine.end_handover()
+    assert [name for name, _ in machine.propose(10.0, unreachable=["c"]).isr] == ["a", "b"]
+
+
 def test_uncommitted_messages_of_earlier_leaders_count_as_acked():
     machine = leader(log_of((2, 6)), ("a", "b"))
     assert machine.lacking_acked("b") == 6

@@ -6,12 +6,14 @@ A stuck server cannot rely on its journal, so it cannot transfer its leaderships
 controller, lets its followers copy what it has acked, and stops sending heartbeats. The controller then
 fences it like a dead server.
 
-A controller needs links to only a majority, but fences all servers that it cannot reach. If that is more than
-the one whose loss replication tolerates, it passes its role to a voter that reaches more servers.
+A controller needs links to only a majority, but fences all servers that it cannot reach. It therefore passes
+its role to a voter that reaches more servers, if there is one, and postpones those fences meanwhile. A single
+broken link then replaces no leader, whose successor could lack what it has acked with the policy LEADER.
 
 Invariants:
 - A server begins to give up its work only after another has just shown that it is fit, so nothing moves if
   all share the failure. The exception is a failed journal, because it learns nothing until that is reopened.
+- The role of the controller moves only to a server that misses fewer links and will keep it.
 - A server that has given up its work is unfit, and takes no leaderships until it recovers. The controller
   then waits some minutes before it moves them back (`core/metadata/controller_decisions.py`).
 
@@ -44,6 +46,9 @@ from liftbridge.util.containment import retrying
 WITHDRAWAL_TIMEOUT = 2.0
 # How many servers of the cluster have no link to the one that is asked.
 COUNT_UNLINKED = PeerRequest("server.unlinked", NOTHING, Codec[int](lambda count: b"%d" % count, int))
+# For how many polls a voter must have more links than the controller, because links open and close one after
+# another. The role has to move before the server at the other end of a broken link counts as cut off.
+BETTER_LINKED_POLLS = 3
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -155,8 +160,12 @@ class FailoverService(BaseServerService):
         while True:
             await trio.sleep_until(next_check(POLL_INTERVAL))
             better = await self._better_linked_voters()
-            polls = polls + 1 if better else 0  # the links of a starting server open one after another
-            if polls < GRACE_POLLS:
+            polls = polls + 1 if better else 0
+            if better:
+                # This outlasts the next poll, and after the last one the proofs and the election too.
+                unlinked = [broker.id for broker in self._cluster.unlinked()]
+                self._cluster.sessions.postpone_fences(unlinked, polls * PROOF_TIMEOUT)
+            if polls < BETTER_LINKED_POLLS:
                 continue
             polls = 0
             fit = await self._others.fit()
@@ -167,11 +176,14 @@ class FailoverService(BaseServerService):
     async def _better_linked_voters(self) -> list[str]:
         """Return the voters that should be the controller instead of this server, the best first."""
         consensus = self._controller.consensus
-        if not consensus.leads or (own := len(self._cluster.unlinked())) < 2:
+        if not (self._cluster.is_running and consensus.leads) or not (own := len(self._cluster.unlinked())):
             return []
-        brokers = self._controller.state.brokers.values()
+        linked = self._cluster.peers.linked
+        brokers = [broker for broker in self._controller.state.brokers.values() if broker.id in linked]
         nodes = consensus.core.members.voters - {consensus.core.node_id}
-        voters = [broker.id for broker in brokers if broker.serves and broker.node_id in nodes]
+        voters = [
+            each.id for each in brokers if each.serves and each.duties.may_control and each.node_id in nodes
+        ]
         responses = await self._cluster.requests.ask_all(voters, COUNT_UNLINKED, None, PROOF_TIMEOUT)
         counts = {name: count for name, count in responses.items() if not isinstance(count, NoResponse)}
         return sorted((name for name in counts if counts[name] < own), key=counts.__getitem__)

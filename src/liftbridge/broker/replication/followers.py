@@ -24,6 +24,7 @@ from liftbridge.broker.replication.fill_rate import CatchUpThrottle, CatchUpWind
 from liftbridge.broker.replication.replica import ReplicatedLog, isolated, key_of
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.health import judge_links
 from liftbridge.core.metadata.impairments import is_needed
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.replica_operations import AlterIsrOperation, IsrChange
@@ -176,6 +177,7 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
     Arguments:
         lease: the leader lease. While it is valid, no other leader can be elected, so acks are safe to send.
         max_lag: for how long an in-sync replica may lag, in seconds.
+        max_unlinked: for how long it may have no link, in seconds.
         fill_rate: bytes per second for all replicas that are not in sync. 0 for no limit.
         other_appends: counts the appends of messages that publishers did not send to this broker.
         read_cycle: used to combine the writes to followers that one pass over the sockets causes.
@@ -188,6 +190,7 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
         controller: MetadataController,
         lease: PartitionLeaderLease,
         max_lag: float,
+        max_unlinked: float,
         fill_rate: int,
         other_appends: Callable[[], int],
         read_cycle: ReadCycle,
@@ -200,6 +203,8 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
         self.links: dict[BatchSender, None] = {}
         self._controller = controller
         self._max_lag = max_lag
+        self._max_unlinked = max_unlinked
+        self._link_lost_at: dict[str, float] = {}  # by follower
         self._isr_to_check: dict[PartitionKey, None] = {}
         self._isr_changed = trio.Event()
 
@@ -220,6 +225,7 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
         if (previous := self.partitions.get(followers.key)) is not None:
             self.forget(previous)
         self.partitions[followers.key] = followers
+        self._isr_to_check[followers.key] = None  # a follower may never open its link
         return followers
 
     def forget(self, followers: PartitionFollowerTracker) -> None:
@@ -246,8 +252,11 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
             await follower.run()
         finally:
             del self.links[follower]
+            self._link_lost_at[link.broker] = trio.current_time()
             for followers in self.partitions.values():
                 followers.end_session(follower)
+                if link.broker in followers.machine.isr.committed:
+                    self._isr_to_check[followers.key] = None
 
     async def handle_early_fetches(self, key: PartitionKey) -> None:
         """Handle the fetch positions that followers sent before this broker became the partition's leader."""
@@ -303,12 +312,24 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
             async for followers in in_slices(candidates):
                 with isolated(followers.partition):
                     followers.record_live_links()
-                    change = followers.machine.propose(now, self.unneeded(followers.partition))
+                    unneeded = self.unneeded(followers.partition)
+                    change = followers.machine.propose(now, unneeded, self._unreachable(followers, now))
                     if change is not None:
                         proposals.append((followers, change))
             async with trio.open_nursery() as nursery:
                 for first in range(0, len(proposals), MAX_ISR_CHANGES):
                     nursery.start_soon(self._alter, proposals[first : first + MAX_ISR_CHANGES])
+
+    def _unreachable(self, followers: PartitionFollowerTracker, now: float) -> list[str]:
+        """Return the in-sync followers with broken links. While any has no link, the check is repeated."""
+        in_sync = {*followers.machine.isr.committed} - {followers.machine.broker}
+        unlinked = {
+            broker: now - max(followers.began_at, self._link_lost_at.get(broker, -math.inf))
+            for broker in in_sync.difference(follower.link.broker for follower in self.links)
+        }
+        if unlinked:
+            self._isr_to_check[followers.key] = None
+        return judge_links(len(in_sync), unlinked, self._max_unlinked)
 
     def unneeded(self, partition: ReplicatedLog) -> list[str]:
         """Return the impaired brokers that stay out of a partition's ISR."""
@@ -369,7 +390,7 @@ class PartitionFollowerTracker(PartitionFollowerTrackerBase):
     the metadata, handovers, and reads that have to wait or that fail.
     """
 
-    __slots__ = ("_repairing",)
+    __slots__ = ("_repairing", "began_at")
 
     key: PartitionKey
     machine: LeaderStateMachine
@@ -381,6 +402,7 @@ class PartitionFollowerTracker(PartitionFollowerTrackerBase):
     ) -> None:
         super().__init__(led, partition, partition.log.reader, key_of(partition), machine)
         self._repairing = False
+        self.began_at = trio.current_time()
 
     @property
     def high_watermark(self) -> int:

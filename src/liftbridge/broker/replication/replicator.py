@@ -91,6 +91,7 @@ class PartitionReplicator:
         ask_producers: Callable[[str, PartitionKey], Awaitable[bytes | None]],
         *,
         max_lag: float,
+        max_unlinked: float = math.inf,
         max_idle: float = math.inf,
         fill_rate: int = 0,
     ) -> None:
@@ -100,6 +101,7 @@ class PartitionReplicator:
             broker_epoch: returns the broker epoch of this process, or 0 while it is not registered.
             ask_producers: returns a server's saved producer table of a partition.
             max_lag: for how long an in-sync replica may lag, in seconds.
+            max_unlinked: for how long it may have no link to its leader, in seconds.
             max_idle: for how long a follower without new data may be silent, in seconds.
             fill_rate: bytes per second for all replicas that are not in sync. 0 for no limit.
         """
@@ -118,7 +120,7 @@ class PartitionReplicator:
         self._is_departing = False
         self._withdrawals: dict[PartitionKey, _Withdrawal] = {}
         self._led = LedPartitionRegistry(
-            controller, lease, max_lag, fill_rate, lambda: self.other_appends, peers.read_cycle
+            controller, lease, max_lag, max_unlinked, fill_rate, lambda: self.other_appends, peers.read_cycle
         )
         self._upstreams: dict[str, _PerLeaderFetcherGroup] = {}
         self._sessions_epoch = 0

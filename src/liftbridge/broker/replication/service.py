@@ -45,6 +45,7 @@ class ReplicationService(BaseServerService):
             cluster.broker_epoch,
             partial(ask_producers, cluster.requests),
             max_lag=config.replica_max_lag_time / 1e9,
+            max_unlinked=cluster.timeouts.broken_link,
             max_idle=config.replica_max_idle_wait / 1e9,
             fill_rate=config.replica_fill_max_rate,
         )

@@ -14,7 +14,8 @@ repeats:
 The decisions:
 
 - A broker without a heartbeat for the session time is fenced. One that sends heartbeats again is unfenced.
-  Applying these operations changes its partitions (`replicas.py`).
+  Applying these operations changes its partitions (`replicas.py`). A controller that is about to pass its
+  role to a server with more links can postpone the fence by up to another session time.
 - A broker that shuts down is drained: other brokers take over its partitions, and then it is fenced, so that
   commits do not wait for its replicas.
 - A leader that its followers report as stalled is replaced (`stalled.py`).
@@ -111,6 +112,7 @@ class _BrokerSession:
 
     Attributes:
         first_seen: when this controller first saw the broker alive. Earlier silence does not count.
+        postponed_until: the time before which the controller would rather not fence it.
         leaving_since: when the broker first reported that it is stopping, or None.
         yielding: whether the broker is transferring its leaderships itself, and takes no new ones.
         active_since: since when the broker has been active, or None.
@@ -120,6 +122,7 @@ class _BrokerSession:
     epoch: int
     first_seen: float
     last_heartbeat: float = _NEVER
+    postponed_until: float = _NEVER
     leaving_since: float | None = None
     yielding: bool = False
     active_since: float | None = None
@@ -225,6 +228,11 @@ class ControllerDecisionMaker:
             return HeartbeatResult.CONFIRMED
         self._poll_now = self._poll_now or not leaving
         return HeartbeatResult.FENCED
+
+    def postpone_fence(self, broker: str, until: float) -> None:
+        """Extend the session of a broker that the next controller may reach, at most to twice its length."""
+        if (session := self._sessions.get(broker)) is not None:
+            session.postponed_until = until
 
     def record_log_ends(
         self, broker: str, broker_epoch: int, positions: Mapping[PartitionKey, LogEndPosition]
@@ -481,7 +489,8 @@ class ControllerDecisionMaker:
         return session
 
     def _session_deadline(self, session: _BrokerSession) -> float:
-        return max(session.first_seen, session.last_heartbeat, self._awake_since) + self._session_timeout
+        deadline = max(session.first_seen, session.last_heartbeat, self._awake_since) + self._session_timeout
+        return max(deadline, min(session.postponed_until, deadline + self._session_timeout))
 
     def _is_silent(self, record: RegisteredBroker, now: float) -> bool:
         session = self._sessions.get(record.id)

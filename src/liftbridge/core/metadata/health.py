@@ -11,6 +11,9 @@ Faults are independent, so several rows can match at once. A server then has the
 takes away, and a healthy server matches no row. `impairments.py` says what an impairment means for each
 partition, and `broker/replication/handover.py` when a live leader may give one up.
 
+A broken link between two servers is the fault of neither, so it is no state. It takes the follower out of the
+ISRs of the partitions that the other end leads (`judge_links`), and both keep all other duties.
+
 Invariants:
 - `fitness` and `shutdown` change only through `_TRANSITIONS`, and a shutdown is never undone.
 - A server becomes impaired only after it has done worse than the others in `GRACE_POLLS` consecutive polls,
@@ -275,6 +278,21 @@ def judge(own: Condition, others: Collection[Condition], current: Impairment) ->
     if own.round_trip >= max(SLOW_ROUND_TRIP, SLOWNESS_FACTOR * median_high(round_trips)):
         return Impairment.SLOW_NETWORK
     return Impairment.NONE
+
+
+def judge_links(followers: int, unlinked: Mapping[str, float], timeout: float) -> list[str]:
+    """Return the in-sync followers that a partition's leader gives up, because their links to it are broken.
+
+    If several have no link and are the majority, the fault is probably the leader's. They then stay, so that
+    one of them can replace it (`stalled.py`).
+
+    Arguments:
+        followers: how many followers are in sync.
+        unlinked: for how long each of them that has no link has been without one.
+    """
+    if len(unlinked) > max(1, followers // 2):
+        return []
+    return [follower for follower, seconds in unlinked.items() if seconds >= timeout]
 
 
 class Verdict:

@@ -16,8 +16,9 @@ it must have caught up since then. Older reports do not count, because a replica
 just before that log fails. The replica of an impaired broker is added only while the partition needs it
 (`core/metadata/impairments.py`).
 
-A replica is removed if it has not caught up within the maximum lag. It is removed at once if its log ends
-below the high watermark, because it has lost data and must not become leader.
+A replica is removed if it has not caught up within the maximum lag, and sooner if its link is broken
+(`judge_links` in `core/metadata/health.py`). It is removed at once if its log ends below the high watermark,
+because it has lost data and must not become leader.
 
 Invariants:
 - The leader is in the committed ISR, in the maximal ISR and in every proposal.

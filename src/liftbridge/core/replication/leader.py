@@ -274,15 +274,21 @@ class LeaderStateMachine(LeaderStateMachineBase):
 
     # -- ISR
 
-    def propose(self, now: float, unneeded: Collection[str] = ()) -> IsrChange | None:
-        """Return the change of the ISR that should be proposed, if any; see `IsrTracker.propose`."""
+    def propose(
+        self, now: float, unneeded: Collection[str] = (), unreachable: Collection[str] = ()
+    ) -> IsrChange | None:
+        """Return the change of the ISR that should be proposed, if any; see `IsrTracker.propose`.
+
+        The followers in `unreachable` are removed, unless this leader needs a successor.
+        """
         if self.retired:
             return None
         stragglers = self._stragglers(now)
         if self._only_sends and stragglers.isdisjoint(self.isr.committed):
             return None
+        leaving = stragglers if self.is_handing_over or self._only_sends else unreachable
         basis = LeaderLogState(self.high_watermark, self.epoch_start, self._durable)
-        return self.isr.propose(self.followers, basis, now, {*unneeded, *stragglers}, stragglers)
+        return self.isr.propose(self.followers, basis, now, {*unneeded, *leaving}, leaving)
 
     def resolve(
         self, change: IsrChange, outcome: PartitionChangeResult | UnknownProposalOutcome, now: float

@@ -158,6 +158,12 @@ class BrokerSessionManager:
             wanted=map(encode_key, missing),
         )
 
+    def postpone_fences(self, brokers: Iterable[str], seconds: float) -> None:
+        """Give brokers that this controller cannot reach more time, while it passes on its role."""
+        if self._decisions is not None:
+            for broker in brokers:
+                self._decisions.postpone_fence(broker, trio.current_time() + seconds)
+
     async def _confirm_leadership(self) -> bool:
         """Whether a majority confirms that this broker is still the controller.
 
