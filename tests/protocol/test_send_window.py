@@ -1,0 +1,60 @@
+"""The unconfirmed bytes of a sender that always has more, on a link with a rate and a round trip."""
+
+from collections import deque
+
+import pytest
+
+from liftbridge.protocol.send_window import SendWindow
+
+pytestmark = pytest.mark.quick
+
+
+class Link:
+    def __init__(self, round_trip):
+        self.window = SendWindow()
+        self.now = self.free_at = 0.0
+        self.round_trip = round_trip
+        self.answers = deque()
+
+    def run(self, rate, seconds):
+        """Return the fraction of the rate that was used, and the longest queue in seconds."""
+        window, began = self.window, self.now
+        sent = longest = 0
+        while self.now < began + seconds:
+            while (size := min(window.room, window.bytes_until_probe)) > 0:
+                window.on_sent(size)
+                sent += size
+                self.free_at = max(self.free_at, self.now) + size / rate
+                if not window.bytes_until_probe:
+                    window.add_probe(self.now)
+                    self.answers.append(self.free_at + self.round_trip)
+            longest = max(longest, self.free_at - self.now)
+            self.now = self.answers.popleft()
+            window.on_answer(self.now)
+        return sent / rate / (self.now - began), longest
+
+
+@pytest.mark.parametrize("round_trip", [0.001, 0.03, 0.15])
+@pytest.mark.parametrize("rate", [1e6, 1e8])
+def test_link_is_filled_with_a_short_queue(round_trip, rate):
+    link = Link(round_trip)
+    link.run(rate, 3)
+    used, queue = link.run(rate, 30)
+    assert used > 0.9
+    assert queue < 2.5 * round_trip + 0.05
+
+
+def test_window_follows_a_link_that_becomes_much_slower():
+    link = Link(0.03)
+    link.run(1e8, 3)
+    link.run(1e5, 200)
+    used, queue = link.run(1e5, 10)
+    assert used > 0.9
+    assert queue < 0.25
+
+
+def test_answer_without_a_probe_gives_no_room():
+    window = SendWindow()
+    room = window.room
+    window.on_answer(0)
+    assert window.room == room
