@@ -172,7 +172,7 @@ class GrpcClientCall:
     @property
     def room(self) -> int:
         """The number of bytes that `send_at_once` can currently accept."""
-        return 0 if self._finished else min(self.send_window, self._writer.room())
+        return 0 if self._finished else min(self.send_window, self._writer.room(), self._writer.uplink.room)
 
     def send_at_once(self, data: bytes, *, last: bool = False) -> bool:
         """Send complete length-prefixed messages without waiting. No other task may be sending.
@@ -192,17 +192,21 @@ class GrpcClientCall:
 
     async def _reserve(self, size: int) -> int:
         writer = self._writer
+        granted = 0
         while True:
             if self._finished:
                 text = "the server has ended the call"
                 raise self._error or UnavailableError.of(Reason.UNAVAILABLE, text, may_have_run=True)
-            room = min(self.send_window, writer.room())
-            if room > 0:
-                count = min(size, room)
+            room = min(size, self.send_window, writer.room())
+            if room <= 0:
+                granted = 0
+                await writer.unblocked.wait()
+            elif (count := min(room, max(granted, writer.uplink.room))) > 0:
                 self.send_window -= count
                 writer.window -= count
                 return count
-            await writer.unblocked.wait()
+            else:
+                granted = await writer.uplink.wait_for_turn(self.id, room)
 
     # Receiving.
 
@@ -250,6 +254,7 @@ class GrpcClientCall:
         self._error = error
         self._release_window()
         self._connection.forget(self, error)
+        self._writer.uplink.dismiss(self.id)
         self._wake()
 
     async def receive(self) -> list[bytes]:

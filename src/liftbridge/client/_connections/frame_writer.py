@@ -10,7 +10,7 @@ import math
 from liftbridge.client._connections.peer_settings import PeerSettings
 from liftbridge.client._connections.silence import ConnectionActivity
 from liftbridge.client._connections.transport import ByteTransport
-from liftbridge.client._connections.uplink import PROBE_PING, UplinkMonitor, Upload
+from liftbridge.client._connections.uplink import PROBE_PING, Uplink, Upload
 from liftbridge.client._util.background import current_clock
 from liftbridge.protocol import http2
 from liftbridge.protocol.http2 import Http2ErrorCode
@@ -30,7 +30,7 @@ class FrameWriter:
     ) -> None:
         self.window = http2.DEFAULT_WINDOW
         self.unblocked = Wakeup()
-        self.uplink = UplinkMonitor()
+        self.uplink = Uplink()
         self._transport = transport
         self._peer = peer
         self._activity = activity
@@ -48,21 +48,21 @@ class FrameWriter:
         """Queue DATA frames. The caller must have reserved the flow control window."""
         if self._activity.unanswered_since == math.inf:
             self._activity.unanswered_since = self._now()
-        uplink = self.uplink
+        unconfirmed = self.uplink.window
         position = 0
         is_complete = False
         while not is_complete:
             size = min(len(data) - position, self._peer.frame_size)
             if self._peer.allows_pings:
-                size = min(size, uplink.bytes_until_probe)
-                uplink.bytes_until_probe -= size
+                size = min(size, unconfirmed.bytes_until_probe)
+                unconfirmed.on_sent(size)
             end = position + size
             is_complete = end == len(data)
             flags = http2.END_STREAM if last and is_complete else 0
             self.write(http2.frame(http2.DATA, flags, call_id, bytes(data[position:end])))
             position = end
-            if not uplink.bytes_until_probe:
-                uplink.add_probe(self._now())
+            if not unconfirmed.bytes_until_probe:
+                self.uplink.add_probe(self._now())
                 self.write(http2.frame(http2.PING, 0, 0, PROBE_PING))
 
     def reset(self, call_id: int) -> None:

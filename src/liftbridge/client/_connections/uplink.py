@@ -1,66 +1,91 @@
-"""Whether requests are still moving towards the server, so that a slow link is not mistaken for a dead one.
+"""How much a connection may upload, which call goes next, and whether requests are still moving.
 
-A write proves little, because sockets and TCP proxies buffer megabytes. The connection therefore puts PINGs
-between its DATA frames, and the answer to such a probe shows that everything before it has arrived. HTTP/2
-proxies get no probes. Their flow control windows are usually small, so there the writes show the progress.
+The connection puts PINGs between its DATA frames, as the probes of `protocol/send_window.py`. Their answers
+limit the upload to what fills the link, so that a bulk call delays the others by about one round trip. They
+also show progress, so that a slow link is not mistaken for a dead one.
 
-Invariant: data that was written after an upload never counts as its progress, so every wait is finite.
+HTTP/2 proxies and the original server get no probes, because they may close a connection that pings often.
+Only their flow control windows limit the upload. These are usually small, so there the writes show the
+progress.
 
-Tests: tests/virtual/test_virtual_publisher.py.
+Invariants:
+- Calls wait here only while a probe is unanswered, or a call that has got its turn is about to run.
+- Data that was written after an upload never counts as its progress, so every wait is finite.
+
+Tests: tests/virtual/test_virtual_publisher.py, tests/virtual/test_virtual_bulk_publishers.py.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from liftbridge.protocol.send_window import Probe, SendWindow
+from liftbridge.util.fair_queue import FairQueue
+from liftbridge.util.wakeup import Wakeup
 
 PROBE_PING = b"liftsent"
 
-_MIN_SPACING = 4096  # bytes between probes, until the link has proved to be faster
-_PERIOD = 1.0  # seconds over which the link's rate is measured
-_PROBES_PER_PERIOD = 8
-
 
 @dataclass(slots=True)
-class _Probe:
-    size: int  # the bytes since the previous probe
-    written_at: float
-    answered_at: float = math.inf
+class _Turn:
+    size: int
+    is_granted: bool = False
+    ended: Wakeup = field(default_factory=Wakeup)
 
 
-class UplinkMonitor:
-    """The probes of one connection. Their spacing follows the link's rate, so a fast link pays for few."""
+class Uplink:
+    """The probes of one connection, and the calls that wait for their answers."""
 
     def __init__(self) -> None:
-        self.bytes_until_probe = _MIN_SPACING
-        self.last_probe = _Probe(0, -math.inf, -math.inf)
+        self.window = SendWindow()
+        self.last_probe = Probe(0, -math.inf, answered_at=-math.inf)
         self.answered_at = -math.inf
-        self._spacing = _MIN_SPACING
-        self._next_size = _MIN_SPACING
-        self._unanswered: deque[_Probe] = deque()
-        self._period_end = -math.inf
-        self._period_bytes = 0
+        self._turns: dict[int, _Turn] = {}  # by call id
+        self._queue = FairQueue[int]()
+        self._granted = 0  # the bytes of the turns whose tasks have yet to run
+
+    @property
+    def room(self) -> int:
+        """The bytes that a call may send without waiting for its turn."""
+        return self.window.room - self._granted
+
+    async def wait_for_turn(self, call_id: int, size: int) -> int:
+        """Wait until a call may send some of `size` bytes or has ended, and return how many."""
+        turn = self._turns[call_id] = _Turn(min(size, self.window.spacing))
+        self._queue.add(call_id, turn.size)
+        try:
+            await turn.ended.wait()
+        finally:
+            del self._turns[call_id]
+            self._queue.discard(call_id)
+            if turn.is_granted:
+                self._granted -= turn.size
+                if not self.window.awaits_answer:  # this call may send nothing, and then cause no answer
+                    self._grant_turns()
+        return turn.size
+
+    def dismiss(self, call_id: int) -> None:
+        """End the wait of a call that has ended."""
+        if (turn := self._turns.get(call_id)) is not None:
+            turn.ended.wake()
 
     def add_probe(self, now: float) -> None:
-        """Record the probe that is written when `bytes_until_probe` has reached 0."""
-        self.last_probe = _Probe(self._next_size, now)
-        self._unanswered.append(self.last_probe)
-        self.bytes_until_probe = self._next_size = self._spacing
+        self.last_probe = self.window.add_probe(now)
 
     def on_answer(self, now: float) -> None:
-        if not self._unanswered:
-            return
-        probe = self._unanswered.popleft()
-        if now - max(probe.written_at, self.answered_at) > _PERIOD:  # the link has become slower
-            self._spacing = _MIN_SPACING
-        probe.answered_at = self.answered_at = now
-        if now >= self._period_end:
-            self._period_end = now + _PERIOD
-            self._period_bytes = 0
-        else:
-            self._period_bytes += probe.size
-            self._spacing = max(self._spacing, self._period_bytes // _PROBES_PER_PERIOD)
+        if self.window.awaits_answer:
+            self.answered_at = now
+            self.window.on_answer(now)
+            self._grant_turns()
+
+    def _grant_turns(self) -> None:
+        while self._queue and self.room > 0:
+            turn = self._turns[self._queue.pop()]
+            turn.size = min(turn.size, self.room)
+            turn.is_granted = True
+            self._granted += turn.size
+            turn.ended.wake()
 
 
 class Upload:
@@ -71,9 +96,9 @@ class Upload:
     def __init__(self, now: float) -> None:
         self.moved_at = now
         """When a part was last written. The owner sets this too if it sees other progress."""
-        self._probes: dict[UplinkMonitor, _Probe] = {}
+        self._probes: dict[Uplink, Probe] = {}
 
-    def extend(self, uplink: UplinkMonitor, now: float) -> None:
+    def extend(self, uplink: Uplink, now: float) -> None:
         """Record that the upload has to wait for all that a connection has written so far."""
         self.moved_at = now
         self._probes[uplink] = uplink.last_probe
