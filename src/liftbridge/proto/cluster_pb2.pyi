@@ -1154,18 +1154,20 @@ class PlanRestoreRequest(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., description: _Optional[bytes] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., has_cursors: bool = ..., has_queues: bool = ...) -> None: ...
 
 class PlanRestoreResponse(_message.Message):
-    __slots__ = ("definition", "replication_factor", "max_request_bytes", "queues_refusal", "takes_ordered_queues")
+    __slots__ = ("definition", "replication_factor", "max_request_bytes", "queues_refusal", "takes_ordered_queues", "orders_requests")
     DEFINITION_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
     MAX_REQUEST_BYTES_FIELD_NUMBER: _ClassVar[int]
     QUEUES_REFUSAL_FIELD_NUMBER: _ClassVar[int]
     TAKES_ORDERED_QUEUES_FIELD_NUMBER: _ClassVar[int]
+    ORDERS_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     definition: bytes
     replication_factor: int
     max_request_bytes: int
     queues_refusal: str
     takes_ordered_queues: bool
-    def __init__(self, definition: _Optional[bytes] = ..., replication_factor: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., queues_refusal: _Optional[str] = ..., takes_ordered_queues: bool = ...) -> None: ...
+    orders_requests: bool
+    def __init__(self, definition: _Optional[bytes] = ..., replication_factor: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., queues_refusal: _Optional[str] = ..., takes_ordered_queues: bool = ..., orders_requests: bool = ...) -> None: ...
 
 class RestoreStateRequest(_message.Message):
     __slots__ = ("stream", "restore_id", "created", "state")
@@ -1200,7 +1202,7 @@ class BeginRestoreResponse(_message.Message):
     def __init__(self, warnings: _Optional[_Iterable[str]] = ..., replication_factor: _Optional[int] = ...) -> None: ...
 
 class RestoreMessagesRequest(_message.Message):
-    __slots__ = ("stream", "partition", "messages", "next_offset", "restore_id", "created", "missing", "emptied")
+    __slots__ = ("stream", "partition", "messages", "next_offset", "restore_id", "created", "missing", "emptied", "after")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
@@ -1209,6 +1211,7 @@ class RestoreMessagesRequest(_message.Message):
     CREATED_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
     EMPTIED_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     messages: _containers.RepeatedScalarFieldContainer[bytes]
@@ -1217,7 +1220,8 @@ class RestoreMessagesRequest(_message.Message):
     created: int
     missing: _containers.RepeatedCompositeFieldContainer[MissingOffsets]
     emptied: int
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[_Iterable[bytes]] = ..., next_offset: _Optional[int] = ..., restore_id: _Optional[bytes] = ..., created: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[MissingOffsets, _Mapping]]] = ..., emptied: _Optional[int] = ...) -> None: ...
+    after: int
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., messages: _Optional[_Iterable[bytes]] = ..., next_offset: _Optional[int] = ..., restore_id: _Optional[bytes] = ..., created: _Optional[int] = ..., missing: _Optional[_Iterable[_Union[MissingOffsets, _Mapping]]] = ..., emptied: _Optional[int] = ..., after: _Optional[int] = ...) -> None: ...
 
 class RestoreMessagesResponse(_message.Message):
     __slots__ = ("next_offset",)

@@ -76,6 +76,7 @@ class FeatureLevel(IntEnum):
     DURABILITY = 10  # streams have the setting `durability`
     ERASURE_HISTORY = 10  # a partition keeps all of its erasures, also those of keys that no replica has
     IMPAIRED_TRANSFER = 10  # an impaired broker transfers its leaderships, so its registration moves none
+    ORDERED_RESTORE = 10  # a leader stores the overlapping requests of a restore in their order
     SHIFT = 10  # recovery completes a shift whose progress is in a note (`log/segment_shift.py`)
 
     # The level of this version.

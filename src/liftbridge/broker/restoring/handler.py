@@ -5,8 +5,11 @@ are therefore not published, but appended by the leaders at the given offsets, a
 committed as usual. To keep other messages out, the stream is created for the restore and stays read-only
 until the end.
 
-A client sends a few messages at a time and waits until they are committed. It can safely retry a request
-whose response was lost, because messages that are already in the log are skipped.
+A client sends a few messages in each request, which is answered when they are committed. It can safely retry
+a request whose response was lost, because messages that are already in the log are skipped. For the same
+reason, a request that overtook another would leave a gap. A client whose requests overlap therefore names the
+offset that the log must have reached before each. That condition is checked against the log itself, so it
+also holds when requests are relayed or retried, and when the leader changes.
 
 A killed client leaves an unfinished stream, which the next restore replaces. Such a stream has no flag in the
 metadata. It is recognized by its partitions, which are all read-only with a read-only timestamp equal to the
@@ -17,6 +20,7 @@ stream while the first is still running, the first therefore cannot write to the
 
 Invariants:
 - Messages are restored only into a read-only partition, at or after the end of its log.
+- A request is stored only in a log that has reached its `after`.
 - A stream that received a message before it became read-only is deleted and recreated.
 - A stream is replaced only if its restore was started with an id.
 
@@ -40,6 +44,7 @@ from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.partitions.appended_copies import append_copies, copies_of
 from liftbridge.broker.partitions.missing_copies import record_missing
 from liftbridge.broker.partitions.reading.availability import led_elsewhere_error
+from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
@@ -60,6 +65,7 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, 
 from liftbridge.log import LogError
 from liftbridge.net.rpc import CallContext, RpcFailedError, rpc_error
 from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
@@ -80,6 +86,8 @@ LEADER_TIMEOUT = 10.0
 # How many times a restore tries to create its stream. It starts over if a message arrives before the stream
 # has become read-only.
 CREATE_ATTEMPTS = 5
+# How long a request waits for the ones that it has overtaken. This outlasts their backoff after a failover.
+TURN_TIMEOUT = 10.0
 
 _logger = logging.getLogger("liftbridge.broker.api.restoring")  # JSON logs show this name
 
@@ -98,7 +106,9 @@ class RestoreHandler:
         self._quotas = services[QuotaService].publishing
         self._stores = stores
         self._describer = describer
-        self._append_lock = trio.Lock()
+        self._moving_start: set[PartitionReplica] = set()  # their logs take no messages yet
+        # Streams that were placed concurrently would all get the same leaders.
+        self._placement_lock = trio.Lock()
 
     # -- exporting ---------------------------------------------------------------------------------------
 
@@ -170,6 +180,7 @@ class RestoreHandler:
             replication_factor=self._replication_factor(definition),
             max_request_bytes=self._config.limits.request_max_bytes,
             takes_ordered_queues=True,
+            orders_requests=self._controller.state.in_effect(FeatureLevel.ORDERED_RESTORE),
         )
 
     def _check(self, definition: api_pb2.CreateStreamRequest) -> None:
@@ -217,17 +228,18 @@ class RestoreHandler:
             await self._delete(existing)
         subjects = subjects_of_request(request)
         for stream_id in ids:
-            stream = await self._controller.catalog.create_stream(
-                name=request.name,
-                subject=subjects[0],
-                more_subjects=subjects[1:],
-                group=request.group,
-                replication_factor=replicas,
-                partitions=request.partitions,
-                settings=settings_of_request(request),
-                stream_id=stream_id,
-                is_copy=True,
-            )
+            async with self._placement_lock:
+                stream = await self._controller.catalog.create_stream(
+                    name=request.name,
+                    subject=subjects[0],
+                    more_subjects=subjects[1:],
+                    group=request.group,
+                    replication_factor=replicas,
+                    partitions=request.partitions,
+                    settings=settings_of_request(request),
+                    stream_id=stream_id,
+                    is_copy=True,
+                )
             if await self._close_while_empty(stream, replaceable=bool(restore_id)):
                 return stream
             await self._delete(stream)
@@ -281,34 +293,24 @@ class RestoreHandler:
         partition = await self._leading(request.stream, request.partition)
         if request.restore_id:
             _check_restore(partition.stream, request.restore_id, request.created)
-        replica_log = partition.replica_log
-        async with self._append_lock:
-            leader_role = partition.leader_role
-            if leader_role is None:
-                raise _not_leading(partition)
-            if not partition.metadata.readonly:
-                text = f"{partition} accepts messages, so none can be restored; begin the restore again"
-                raise rpc_error(Reason.ABORTED, text)
-            first = messages.offset(0) if messages else request.next_offset
-            if 0 < request.emptied <= MAX_OFFSET_GAP:
-                first -= request.emptied
-            if replica_log.log.next_offset == 0 and first > 0:
-                try:
-                    await leader_role.begin_at(first)
-                except (OSError, LogError) as error:
-                    raise _not_stored(partition, error) from error
-                # Wait until the followers have moved their log start too, before sending messages.
-                await leader_role.wait_committed()
-                if leader_role.ended:
-                    raise _not_leading(partition)
-            try:
-                append_copies(leader_role, replica_log.log, messages, request.next_offset)
-            except (OSError, LogError) as error:
-                raise _not_stored(partition, error) from error
-        await leader_role.wait_committed()
-        if leader_role.ended:
-            raise _not_leading(partition)
-        next_offset = replica_log.log.next_offset
+        leader_role = await self._wait_for_turn(partition, request.after)
+        if not partition.metadata.readonly:
+            text = f"{partition} accepts messages, so none can be restored; begin the restore again"
+            raise rpc_error(Reason.ABORTED, text)
+        log = partition.replica_log.log
+        first = messages.offset(0) if messages else request.next_offset
+        if 0 < request.emptied <= MAX_OFFSET_GAP:
+            first -= request.emptied
+        try:
+            if log.next_offset == 0 and first > 0:
+                await self._move_start(partition, leader_role, first)
+            append_copies(leader_role, log, messages, request.next_offset)
+        except (OSError, LogError) as error:
+            raise _not_stored(partition, error) from error
+        finally:
+            partition.waiters.wake()  # the next request may have its turn
+        next_offset = log.next_offset
+        await _wait_committed(partition, leader_role, next_offset)
         try:
             missing = ((each.first, each.next) for each in request.missing)
             await record_missing(partition, self._controller, missing)
@@ -317,6 +319,33 @@ class RestoreHandler:
                 raise _not_leading(partition) from error
             raise _not_stored(partition, error) from error
         return next_offset
+
+    async def _wait_for_turn(self, partition: PartitionReplica, after: int) -> LeaderRole:
+        """Wait until the log has reached `after` and takes messages. Raises RpcFailedError."""
+        leader_role = partition.leader_role
+        if leader_role is None:
+            raise _not_leading(partition)
+        log = partition.replica_log.log
+        with trio.move_on_after(TURN_TIMEOUT):
+            while not leader_role.ended and log.next_offset < after:
+                await partition.waiters.wait()
+        while not leader_role.ended and partition in self._moving_start:
+            await partition.waiters.wait()
+        if leader_role.ended:
+            raise _not_leading(partition)
+        if log.next_offset < after:
+            text = f"{partition} lacks the restored messages before offset {after}; begin the restore again"
+            raise rpc_error(Reason.ABORTED, text)
+        return leader_role
+
+    async def _move_start(self, partition: PartitionReplica, leader_role: LeaderRole, offset: int) -> None:
+        """Let an empty log begin at an offset on all replicas. Raises RpcFailedError, OSError, LogError."""
+        self._moving_start.add(partition)
+        try:
+            await leader_role.begin_at(offset)
+            await _wait_committed(partition, leader_role, offset)
+        finally:
+            self._moving_start.remove(partition)
 
     async def store_state(self, request: cluster_pb2.RestoreStateRequest) -> None:
         """Store consumer state and erasures during a restore. Raises RpcFailedError and MetadataError."""
@@ -369,6 +398,14 @@ def _check_restore(stream: StreamRecord, restore_id: bytes, created: int) -> Non
     if stream.stream_id not in stream_ids(restore_id) and not (is_random and stream.creation_ns == created):
         text = f"another restore of stream {shown(stream.name)} has begun, so this one cannot continue"
         raise rpc_error(Reason.ABORTED, text)
+
+
+async def _wait_committed(partition: PartitionReplica, leader_role: LeaderRole, end: int) -> None:
+    """Wait until the offsets below `end` are committed, but not for later ones. Raises RpcFailedError."""
+    while not leader_role.ended and partition.replica_log.high_watermark + 1 < end:
+        await partition.waiters.wait()
+    if leader_role.ended:
+        raise _not_leading(partition)
 
 
 def _messages_of(encoded: Iterable[bytes]) -> CopiedMessages:

@@ -61,6 +61,8 @@ class RestorePlan:
     """Why the cluster cannot restore work queues now, or empty if it can."""
     takes_ordered_queues: bool = False
     """Whether the cluster can also restore ordered work queues."""
+    orders_requests: bool = False
+    """Whether all servers obey the argument `after` of `restore_messages`."""
 
 
 class ClusterBackupMixin(ClusterMixinBase):
@@ -196,6 +198,7 @@ class ClusterBackupMixin(ClusterMixinBase):
         next_offset: int = 0,
         missing: Sequence[range] = (),
         emptied: int = 0,
+        after: int = 0,
         restore_id: bytes = b"",
         created: int = 0,
         timeout: float | None = None,
@@ -209,6 +212,9 @@ class ClusterBackupMixin(ClusterMixinBase):
             missing: Offsets whose messages the copy lacks. Reads of their period will report them as lost.
             emptied: How many offsets directly before the partition's first message were emptied by erasure,
                 compaction or expiry. Reads report the offsets before those as removed.
+            after: The offset after the last message of the partition's previous call. The leader stores these
+                messages only when it has those, so the calls can overlap if `RestorePlan.orders_requests` is
+                true. After ten seconds without them, the call fails with ABORTED and can be repeated.
             restore_id: The id that was passed to `begin_restore`.
             created: The new stream's `creation_timestamp`, for older servers that ignore `restore_id`.
 
@@ -222,6 +228,7 @@ class ClusterBackupMixin(ClusterMixinBase):
             next_offset=next_offset,
             missing=[{"first": each.start, "next": each.stop} for each in missing],
             emptied=emptied,
+            after=after,
             restore_id=restore_id,
             created=created,
         )
