@@ -33,6 +33,7 @@ from liftbridge.protocol.names import (
     FROM_OLDEST,
     GROUP_CURSORS,
 )
+from liftbridge.util.concurrency import visit_all
 
 if TYPE_CHECKING:
     from liftbridge.core.metadata.model import StreamRecord
@@ -45,6 +46,8 @@ HISTORY_PIECE_BYTES = 1000 * WHOLE_KEY.size
 # The partition, the number and the size of a piece. A piece only grows, so these identify its content.
 _KNOWN_PIECE = struct.Struct("<III")
 _NO_POSITION = -1
+# Those that no longer fit into the page are read in vain, and a queue with many open jobs is large.
+_QUEUES_AT_ONCE = 32
 
 
 class UnreadableStateError(Exception):
@@ -113,11 +116,13 @@ class StreamStateHandler(ABC):
         name: the name of its field in `State`.
         of_consumers: whether it records the progress of consumers, which a copy may omit.
         before_messages: whether a restore writes it before the messages as well as after them.
+        writes_partitions_together: whether one `write` stores the items of all partitions in one step.
     """
 
     name: str
     of_consumers = True
     before_messages = False
+    writes_partitions_together = False
 
     @abstractmethod
     async def read(
@@ -145,6 +150,7 @@ class CursorStateHandler(StreamStateHandler):
 
     name = "cursor"
     before_messages = True  # otherwise a group that joins during the restore would start from scratch
+    writes_partitions_together = True
 
     async def read(
         self, stores: ConsumerStateSource, stream: StreamRecord, after: bytes
@@ -198,16 +204,21 @@ class QueueStateHandler(StreamStateHandler):
             )
         except UnreadableStateError as error:
             return StreamStateExportPage((), problem=str(error))
+
+        async def read_queue(name: queue_state_pb2.Name) -> backup_pb2.Queue | None:
+            answer = await stores.ask_queues(transfer.read_request(name, stream.stream_id.bytes))
+            return transfer.exported(answer.parts, _dead_stream_id(stores, stream))
+
         items = list[State]()
         size = 0
-        for name in names:
-            answer = await stores.ask_queues(transfer.read_request(name, stream.stream_id.bytes))
-            queue = transfer.exported(answer.parts, _dead_stream_id(stores, stream))
-            if queue is not None:
-                items.append(State(name=name.group, partition=name.partition, queue=queue))
-                size += queue.ByteSize()
-            if size >= PAGE_BYTES:
-                return StreamStateExportPage(items, key(name))
+        for first in range(0, len(names), _QUEUES_AT_ONCE):
+            some = names[first : first + _QUEUES_AT_ONCE]
+            for name, queue in zip(some, await visit_all(read_queue, some), strict=True):
+                if queue is not None:
+                    items.append(State(name=name.group, partition=name.partition, queue=queue))
+                    size += queue.ByteSize()
+                if size >= PAGE_BYTES:
+                    return StreamStateExportPage(items, key(name))
         return StreamStateExportPage(items)
 
     def limit(self, item: State, end: int) -> None:

@@ -36,12 +36,13 @@ from liftbridge.stream_state.kinds import (
     kind_of,
     known_pieces,
 )
+from liftbridge.util.concurrency import MAX_CONCURRENT_VISITS
 
 if TYPE_CHECKING:
     from liftbridge.core.metadata.model import StreamRecord
 
 # How many state items are written concurrently during an import, so that they share disk syncs.
-WRITES_AT_ONCE = 32
+WRITES_AT_ONCE = MAX_CONCURRENT_VISITS
 
 ItemKey = tuple[str, int, str]
 """The kind, the partition and the name of an item."""
@@ -99,16 +100,16 @@ async def read_page(
 
 async def import_state(stores: ConsumerStateStoreSet, stream: StreamRecord, items: Iterable[State]) -> None:
     """Store items in a stream. Raises the first error of `stores` after all writes have ended."""
-    groups: defaultdict[tuple[StreamStateHandler, str], list[State]] = defaultdict(list)
+    groups: defaultdict[tuple[StreamStateHandler, str, int | None], list[State]] = defaultdict(list)
     for item in items:
         if (kind := kind_of(item)) is not None:
-            groups[kind, item.name].append(item)
+            groups[kind, item.name, None if kind.writes_partitions_together else item.partition].append(item)
     waiting = list(groups.items())
     errors = list[Exception]()
 
     async def write() -> None:
         while waiting and not errors:
-            (kind, _), some = waiting.pop()
+            (kind, _, _), some = waiting.pop()
             try:
                 await kind.write(stores, stream, some)
             except Exception as error:  # raised below, outside of an exception group
