@@ -73,21 +73,23 @@ class ObjectBackupSource:
         query = self._query
         objects_by_partition = [(each, self._objects(each)) for each in self._partitions]
         total = sum(len(objects) for _, objects in objects_by_partition)
-        done = 0
+        spans = {
+            each.partition: PartitionScanCursor(
+                max(query.first or 0, each.first_offset), query.last, query.since, query.until
+            )
+            for each in self._partitions
+        }
+        finished = set[int]()
         with _table_errors():
-            for partition, objects in objects_by_partition:
-                number = partition.partition
-                span = PartitionScanCursor(
-                    max(query.first or 0, partition.first_offset), query.last, query.since, query.until
-                )
-                for blocks in self._reader.contents(self._manifest, partition, objects):
-                    done += 1
-                    for block in blocks:
-                        yield MessageChunk(
-                            number, frames_in_span(block.messages, span, self._reader.store), done / total
-                        )
-                    if span.done or (enough is not None and number in enough):
-                        break
+            contents = self._reader.contents(self._manifest, objects_by_partition, finished)
+            for done, (number, blocks) in enumerate(contents, 1):
+                span = spans[number]
+                for block in blocks:
+                    yield MessageChunk(
+                        number, frames_in_span(block.messages, span, self._reader.store), done / total
+                    )
+                if span.done or (enough is not None and number in enough):
+                    finished.add(number)
 
     def _objects(self, partition: backup_pb2.StoredPartition) -> Sequence[backup_pb2.StoredObject]:
         query = self._query

@@ -257,7 +257,7 @@ class BucketErasures:
         if stored.messages == stored.last_offset + 1 - stored.first_offset:
             return whole
         try:
-            blocks = decode_messages(self._store, stored)
+            blocks = decode_messages(self._store, stored, self._store.get(stored.name))
         except (ObjectMissingError, BackupFileError):
             return whole  # older backups may have the only copy, and a read of this object reports its loss
         offsets = (offset_of(message) for block in blocks for message in block.messages.messages)

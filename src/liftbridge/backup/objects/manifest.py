@@ -162,10 +162,12 @@ def encode_messages(blocks: Iterable[backup_pb2.Block]) -> bytes:
     return _encoded(_DATA_MAGIC, blocks, backup_pb2.End())
 
 
-def decode_messages(store: ObjectStore, stored: backup_pb2.StoredObject) -> list[backup_pb2.Block]:
-    """Download an object, verify it, and return its blocks. Raises ObjectMissingError, BackupFileError."""
+def decode_messages(
+    store: ObjectStore, stored: backup_pb2.StoredObject, data: bytes
+) -> list[backup_pb2.Block]:
+    """Verify the downloaded `data` of an object, and return its blocks. Raises BackupFileError."""
     where = f"{store}/{stored.name}"
-    blocks = list(read_blocks(io.BytesIO(store.get(stored.name)), where, _DATA_MAGIC))[:-1]
+    blocks = list(read_blocks(io.BytesIO(data), where, _DATA_MAGIC))[:-1]
     checksum = 0
     for block in blocks:
         checksum = checksum_of(block.messages.messages, checksum)

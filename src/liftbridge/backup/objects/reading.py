@@ -13,8 +13,8 @@ read, the erasures of all backups apply (`erasures.py`).
 
 Invariants:
 - Each object is checked against its manifest before one of its messages is used.
-- Memory holds a few manifests, the list of the period's objects, and `PREFETCHED_OBJECTS` objects besides the
-  one in use.
+- Memory holds a few manifests, the list of the period's objects, `PREFETCHED_OBJECTS` decoded objects besides
+  the one in use, and `PREFETCHED_BYTES` of further ones as they are stored.
 
 Tests: tests/cli/transfer/test_object_backups.py, tests/cli/transfer/test_backup_history.py.
 """
@@ -22,9 +22,10 @@ Tests: tests/cli/transfer/test_object_backups.py, tests/cli/transfer/test_backup
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from functools import cached_property
-from itertools import takewhile
+from itertools import groupby, islice, takewhile
 from typing import NamedTuple, TypeVar
 
 from liftbridge.backup.file_format import BackupFileError
@@ -38,8 +39,9 @@ from liftbridge.backup.objects.manifest import (
     numbers,
     summary,
 )
-from liftbridge.backup.objects.prefetch import PREFETCHED_SUMMARIES, prefetched
+from liftbridge.backup.objects.prefetch import PREFETCHED_SUMMARIES, prefetched, started
 from liftbridge.backup.objects.store import (
+    MAX_CONCURRENT_REQUESTS,
     ListedObject,
     ObjectMissingError,
     ObjectStore,
@@ -55,9 +57,18 @@ from liftbridge.stream_state.messages import checksum_of, offset_of
 from liftbridge.util.formatting import time_as_text
 
 PREFETCHED_OBJECTS = 3
+PREFETCHED_BYTES = 16 << 20
 _LIST = "`liftbridge restore {} --list` shows the backups"
 
 _T = TypeVar("_T")
+
+
+class _PlacedObject(NamedTuple):
+    partition: backup_pb2.StoredPartition
+    stored: backup_pb2.StoredObject
+
+
+_FetchedObject = tuple[_PlacedObject, list[backup_pb2.Block]]
 
 
 class _ChosenBackups(NamedTuple):
@@ -239,15 +250,17 @@ class ObjectBackupReader:
             for each in manifest.all_partitions()
             if not streams or is_or_follows(each.stream, streams)
         ]
-        objects = [each for _, some in objects_by_partition for each in some]
-        for each in objects:
+        objects = [
+            _PlacedObject(partition, each) for partition, some in objects_by_partition for each in some
+        ]
+        for _, each in objects:
             if each.name not in self._listed:
                 raise self._lost(each)
         assert self._erasures is not None
         for name, description in manifest.streams.items():
             manifest.state.setdefault(name, []).extend(self._erasures.state(description))
         yield from manifest.beginning()
-        contents = prefetched(self._fetch, objects, PREFETCHED_OBJECTS)
+        fetched = self._fetched(objects)
         for partition, some in objects_by_partition:
             end = _end_of(partition, some, period)
             end.removed.extend(partition.overtaken)
@@ -255,7 +268,7 @@ class ObjectBackupReader:
                 end.removed.add(first=offsets.start, next=offsets.stop)
             start = _start_of(partition, end.removed, _period_of(partition, period))
             end.removed.add(next=start)
-            for blocks in self._trimmed(manifest, partition, some, contents):
+            for blocks in self._trimmed(manifest, partition, islice(fetched, len(some))):
                 for block in blocks:
                     if not end.messages:
                         block.messages.removed.add(next=start)
@@ -269,27 +282,36 @@ class ObjectBackupReader:
     def contents(
         self,
         manifest: BackupManifest,
-        partition: backup_pb2.StoredPartition,
-        objects: Sequence[backup_pb2.StoredObject],
-    ) -> Iterator[list[backup_pb2.Block]]:
-        """Yield the blocks of each given object of a partition, limited to the messages in the backup."""
-        return self._trimmed(
-            manifest, partition, objects, prefetched(self._fetch, objects, PREFETCHED_OBJECTS)
+        objects_by_partition: Iterable[tuple[backup_pb2.StoredPartition, Sequence[backup_pb2.StoredObject]]],
+        finished: Container[int],
+    ) -> Iterator[tuple[int, list[backup_pb2.Block]]]:
+        """Yield the partition and the blocks of each given object of a stream, as far as the backup has them.
+
+        When the caller adds a partition to `finished`, its remaining objects are left out.
+        """
+        objects = (
+            _PlacedObject(partition, each)
+            for partition, some in objects_by_partition
+            for each in some
+            if partition.partition not in finished
         )
+        for partition, fetched in groupby(self._fetched(objects), key=lambda each: each[0].partition):
+            for blocks in self._trimmed(manifest, partition, fetched):
+                yield partition.partition, blocks
+                if partition.partition in finished:
+                    break
 
     def _trimmed(
         self,
         manifest: BackupManifest,
         partition: backup_pb2.StoredPartition,
-        objects: Sequence[backup_pb2.StoredObject],
-        contents: Iterator[list[backup_pb2.Block]],
+        fetched: Iterable[_FetchedObject],
     ) -> Iterator[list[backup_pb2.Block]]:
-        """Yield the `contents` of `objects` without purged, erased or already yielded messages."""
+        """Yield the blocks of a partition's objects without purged, erased or already yielded messages."""
         assert self._erasures is not None, "the manifest is from this reader"
         erased = self._erasures.filter(manifest.streams[partition.stream], partition)
         first = partition.first_offset
-        for each in objects:
-            blocks = next(contents)
+        for (_, each), blocks in fetched:
             for messages in (block.messages.messages for block in blocks):
                 del messages[bisect_right(messages, each.last_offset, key=offset_of) :]
                 del messages[: bisect_left(messages, first, key=offset_of)]
@@ -299,11 +321,24 @@ class ObjectBackupReader:
             first = max(first, each.last_offset + 1)
             yield [block for block in blocks if block.messages.messages]
 
-    def _fetch(self, stored: backup_pb2.StoredObject) -> list[backup_pb2.Block]:
-        try:
-            return decode_messages(self.store, stored)
-        except ObjectMissingError:
-            raise self._lost(stored) from None
+    def _fetched(self, objects: Iterable[_PlacedObject]) -> Iterator[_FetchedObject]:
+        """Download many objects at a time, but decode few, since a small one may expand to the full size."""
+
+        def decode(download: tuple[_PlacedObject, Future[bytes]]) -> _FetchedObject:
+            placed, data = download
+            try:
+                return placed, decode_messages(self.store, placed.stored, data.result())
+            except ObjectMissingError:
+                raise self._lost(placed.stored) from None
+
+        downloads = started(
+            lambda each: self.store.get(each.stored.name),
+            objects,
+            MAX_CONCURRENT_REQUESTS,
+            lambda each: each.stored.bytes,
+            PREFETCHED_BYTES,
+        )
+        return prefetched(decode, downloads, PREFETCHED_OBJECTS)
 
     def _lost(self, stored: backup_pb2.StoredObject) -> BackupError:
         return BackupError(

@@ -27,6 +27,8 @@ from liftbridge.backup.reporting import BackupError, BackupFailureKind
 
 OBJECTS_PER_PAGE = 1000
 """The maximum number of objects in one list response or one delete request."""
+MAX_CONCURRENT_REQUESTS = 128
+"""How many small objects are sent or fetched at a time. Each takes a thread and a connection."""
 # A wrong endpoint must fail fast. Once an endpoint has responded, the longer limits below apply, to allow for
 # a restart or a slow network.
 _FAIL_FAST_LIMITS = timedelta(seconds=15), {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
