@@ -3,6 +3,9 @@
 An export is consistent: it reads the state of all streams first, then the ends of all partitions, and then
 the messages up to there. So no consumer's state refers to a message or a dead letter that is missing.
 
+Within each of these steps, streams and partitions are read concurrently. `read_ahead.py` puts their blocks in
+order, so the result is that of reading one after another.
+
 Streams may be deleted, and servers may fail, during an export. The export then omits only what can no longer
 be read. It reports each gap, and records it in the last block.
 
@@ -18,20 +21,25 @@ Tests: tests/cli/transfer/test_cli_backup.py, tests/cli/transfer/test_cli_backup
 
 from __future__ import annotations
 
+import itertools
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
+from functools import partial
 
 import trio
 
 from liftbridge import client as lc
 from liftbridge.backup.file_format import gap_text
+from liftbridge.backup.read_ahead import READ_AHEAD_BYTES, Write, write_in_order
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.proto import backup_pb2, cluster_pb2
 from liftbridge.protocol.names import CURSORS_STREAM, DEAD_LETTER_SUFFIX
 from liftbridge.stream_state.description import has_server_subject
 from liftbridge.stream_state.messages import checksum_of, offset_of, stored_form, whole_appends
 from liftbridge.stream_state.state import ExportedStream, export_stream, state_blocks
+from liftbridge.util.concurrency import visit_all
 
 BLOCK_BYTES = 1 << 20
 # After this long without a message, the export checks that the stream was not deleted and recreated.
@@ -39,6 +47,7 @@ IDLE_TIMEOUT = 5.0
 # How long the export polls a leader that does not respond, which outlasts a failover with default timeouts.
 FAILOVER_TIMEOUT = 10.0
 POLL_INTERVAL = 0.1
+_MESSAGE_OVERHEAD = 32  # about what a block needs for the offset, the time and the subject of a message
 
 Advance = Callable[[int], None]
 """A callback that advances the progress display by a number of offsets."""
@@ -59,7 +68,7 @@ class StreamExporter:
         self,
         client: lc.Client,
         names: Sequence[str],
-        write: Callable[[backup_pb2.Block], Awaitable[None]],
+        write: Write,
         reporter: BackupReporter,
         what: str = "backup",
     ) -> None:
@@ -75,7 +84,11 @@ class StreamExporter:
         self._servers_are_older = False
         self._created: dict[str, int] = {}
         """The creation time of each stream, which distinguishes it from a later stream of the same name."""
-        self._removed: list[backup_pb2.OffsetRange] = []  # what the next block has to list
+        # What the next block of each partition has to list.
+        self._removed = defaultdict[tuple[str, int], list[backup_pb2.OffsetRange]](list)
+        self._checking = defaultdict[str, trio.Lock](trio.Lock)
+        self._checks = itertools.count()
+        self._last_check: dict[str, int] = {}  # the number that the latest successful check drew as it began
 
     @property
     def saved(self) -> list[str]:
@@ -110,10 +123,13 @@ class StreamExporter:
         header = backup_pb2.Header(created=time.time_ns(), cluster_id=status.cluster_id, streams=self._names)
         await self._write(backup_pb2.Block(header=header))
         known = await self._client.metadata()
-        for name in self._names:  # dead-letter streams are appended during the loop
-            with self._noting_deletion(name):
-                info = await self._same_stream(name, None if name in self._added else known)
-                await self._write_stream(info, known)
+        exported = 0
+        while names := self._names[exported:]:  # each round may append dead-letter streams
+            exported = len(self._names)
+            await write_in_order(
+                ((partial(self._write_stream, name, known), 0) for name in names), self._write
+            )
+            self._names[exported:] = sorted(self._names[exported:])
         contents = await self._contents()
         total = sum(each.high_watermark + 1 - each.first_offset for each in contents.values())
         with self._reporter.progress(total, self._what) as advance:
@@ -124,13 +140,27 @@ class StreamExporter:
     async def _write_messages(
         self, contents: Mapping[tuple[str, int], lc.PartitionContents], advance: Advance
     ) -> None:
-        for (name, number), found in sorted(contents.items()):
-            if name not in self.gaps or not self.gaps[name].deleted:
-                self._removed = (
-                    [backup_pb2.OffsetRange(next=found.first_offset)] if found.first_offset else []
-                )
+        async def produce(name: str, number: int, found: lc.PartitionContents, write: Write) -> None:
+            if not self._is_deleted(name):
                 with self._noting_deletion(name):
-                    await self._write_partition(name, number, found, advance)
+                    await self._write_partition(name, number, found, write, advance)
+
+        await write_in_order(
+            (
+                (partial(produce, name, number, found), self._expected_bytes(name, number, found))
+                for (name, number), found in sorted(contents.items())
+            ),
+            self._write,
+        )
+
+    def _expected_bytes(self, name: str, number: int, found: lc.PartitionContents) -> int:
+        """Estimate the size of a partition's blocks. The estimate is too low for a compressed stream."""
+        if found.size_bytes is None:
+            return READ_AHEAD_BYTES if found.stored else 0
+        return found.size_bytes + _MESSAGE_OVERHEAD * (found.messages or 0)
+
+    def _is_deleted(self, name: str) -> bool:
+        return name in self.gaps and self.gaps[name].deleted
 
     @contextmanager
     def _noting_deletion(self, name: str) -> Iterator[None]:
@@ -138,16 +168,21 @@ class StreamExporter:
         try:
             yield
         except lc.NotFoundError:
+            if self._is_deleted(name):
+                return  # another partition has found that out
             self.gaps[name] = backup_pb2.Gap(stream=name, reason="it was deleted meanwhile", deleted=True)
             self.lost_positions.pop(name, None)
             self._reporter.note(gap_text(self.gaps[name], self._what))
 
     def _record_unreadable(self, name: str, number: int, error: object) -> None:
+        if self._is_deleted(name):
+            return
         # A dead-letter stream is included automatically, so the user may lack permission to read it.
         reason = str(error)
         denied = name in self._added and isinstance(error, lc.PermissionDeniedError)
         gap = self.gaps.setdefault(name, backup_pb2.Gap(stream=name, reason=reason, denied=denied))
         gap.partitions.append(number)
+        gap.partitions.sort()
         self._reporter.note(
             gap_text(
                 backup_pb2.Gap(stream=name, partitions=[number], reason=reason, denied=denied), self._what
@@ -163,10 +198,28 @@ class StreamExporter:
         if found is None or found.creation_timestamp != self._created.setdefault(
             name, found.creation_timestamp
         ):
-            raise lc.StreamDeletedError.of(lc.Reason.STREAM_DELETED, f"stream {name!r} was deleted")
+            raise _deleted(name)
         return found
 
-    async def _write_stream(self, info: lc.StreamInfo, known: lc.Metadata) -> None:
+    async def _check_stream(self, name: str) -> None:
+        """Like `_same_stream`, but concurrent callers share a request that begins after they have asked."""
+        asked = next(self._checks)
+        async with self._checking[name]:
+            if self._is_deleted(name):
+                raise _deleted(name)
+            if self._last_check.get(name, -1) < asked:
+                began = next(self._checks)
+                # `Client.stream` would empty the cache from which the subscriptions take their leaders.
+                await self._same_stream(name, await self._client.metadata([name]))
+                self._last_check[name] = began
+
+    async def _write_stream(self, name: str, known: lc.Metadata, write: Write) -> None:
+        with self._noting_deletion(name):
+            info = await self._same_stream(name, None if name in self._added else known)
+            await self._write_state(info, await self._exported(info), known, write)
+
+    async def _exported(self, info: lc.StreamInfo) -> ExportedStream:
+        """Read the state of a stream, and tell the user what it lacks."""
         name = info.name
         if is_unfinished(info):
             self._reporter.note(f"stream {name} was left by an interrupted restore, and lacks messages")
@@ -177,7 +230,7 @@ class StreamExporter:
                 f"the servers run an older version, which cannot export work queues, so the {self._what} has "
                 "none; if you use queues, upgrade the servers and run this again"
             )
-        await self._write_state(info, exported, known)
+        return exported
 
     async def _read_state(self, name: str) -> ExportedStream:
         """Read the state of a stream, and wait for a failover if the server that has it does not respond.
@@ -196,7 +249,9 @@ class StreamExporter:
         cursors = (await self._client.metadata([CURSORS_STREAM])).streams.get(CURSORS_STREAM)
         return cursors is not None and not all(each.leader for each in cursors.partitions.values())
 
-    async def _write_state(self, info: lc.StreamInfo, exported: ExportedStream, known: lc.Metadata) -> None:
+    async def _write_state(
+        self, info: lc.StreamInfo, exported: ExportedStream, known: lc.Metadata, write: Write
+    ) -> None:
         """Write the description and the state of a stream, and add its dead-letter stream to the export."""
         name = info.name
         if exported.problem:
@@ -204,9 +259,9 @@ class StreamExporter:
             self._reporter.note(gap_text(self.lost_positions[name], self._what))
         exported.description.created = info.creation_timestamp
         exported.description.inventory = (await self._inventory(info)).SerializeToString()
-        await self._write(backup_pb2.Block(stream=exported.description))
+        await write(backup_pb2.Block(stream=exported.description))
         for block in state_blocks(name, exported.items):
-            await self._write(block)
+            await write(block)
         dead = name + DEAD_LETTER_SUFFIX
         has_queues = exported.has("queue")
         if dead in self._names:
@@ -240,12 +295,16 @@ class StreamExporter:
         """Return the bounds of the partitions that can be read."""
         partitions: dict[str, list[int]] = {}
         known = await self._client.metadata()
+        paused: dict[str, list[int]] = {}
         for name in [name for name in self._names if name not in self.gaps]:
             with self._noting_deletion(name):
                 found = (await self._same_stream(name, known)).partitions
-                if paused := [number for number, info in found.items() if info.paused]:
-                    await self._open_paused(name, paused)
                 partitions[name] = sorted(found)
+                if numbers := [number for number, info in found.items() if info.paused]:
+                    paused[name] = numbers
+        if paused:
+            await self._open_paused(paused)
+        partitions = {name: numbers for name, numbers in partitions.items() if not self._is_deleted(name)}
         contents, known = await self._query_leaders(partitions)
         readable = {}
         for name, numbers in partitions.items():
@@ -287,47 +346,57 @@ class StreamExporter:
                 return found, known
             await trio.sleep(POLL_INTERVAL)
 
-    async def _open_paused(self, name: str, numbers: Sequence[int]) -> None:
+    async def _open_paused(self, paused: Mapping[str, Sequence[int]]) -> None:
         """Subscribe once to paused partitions, so that their leaders open the logs and know the offsets."""
-        for number in numbers:
-            try:
+
+        async def open_log(name: str, number: int) -> None:
+            # After other errors the bounds stay unknown, and `_contents` reports the partition's problem.
+            with suppress(lc.LiftbridgeError), self._noting_deletion(name):
                 async with self._client.subscribe(name, number, resume=True, keep_paused=True):
                     pass
-            except lc.NotFoundError:  # noqa: PERF203
-                raise
-            except lc.LiftbridgeError:
-                continue  # the bounds stay unknown, and `_contents` reports the partition's problem
-        partitions = (await self._same_stream(name)).partitions
-        if self._servers_are_older and not all(partitions[number].paused for number in numbers):
-            self._reporter.note(
-                f"stream {name} was paused, and these servers resume it for the {self._what}; "
-                f"`liftbridge stream pause {name}` pauses it again"
-            )
+
+        places = [(name, number) for name, numbers in paused.items() for number in numbers]
+        await visit_all(lambda place: open_log(*place), places)
+        if not self._servers_are_older:
+            return
+        known = await self._client.metadata()
+        for name, numbers in paused.items():
+            with self._noting_deletion(name):
+                partitions = (await self._same_stream(name, known)).partitions
+                if not all(partitions[number].paused for number in numbers):
+                    self._reporter.note(
+                        f"stream {name} was paused, and these servers resume it for the {self._what}; "
+                        f"`liftbridge stream pause {name}` pauses it again"
+                    )
 
     async def _write_partition(
-        self, name: str, number: int, found: lc.PartitionContents, advance: Advance
+        self, name: str, number: int, found: lc.PartitionContents, write: Write, advance: Advance
     ) -> None:
+        removed = self._removed[name, number]
+        if found.first_offset:
+            removed.append(backup_pb2.OffsetRange(next=found.first_offset))
         end = backup_pb2.PartitionEnd(stream=name, partition=number, next_offset=found.high_watermark + 1)
         pending = list[bytes]()
         size = 0
         left = found.high_watermark + 1 - found.first_offset
 
-        async def write() -> None:
+        async def flush() -> None:
             # Each block is a new object, because a reused protobuf message never frees its old content.
             block = backup_pb2.Block()
             block.messages.stream = name
             block.messages.partition = number
             block.messages.messages.extend(pending)
-            block.messages.removed.extend(self._removed)
-            self._removed.clear()
+            block.messages.removed.extend(removed)
+            removed.clear()
             end.messages += len(pending)
             end.next_offset = max(end.next_offset, offset_of(pending[-1]) + 1)
             end.checksum = checksum_of(pending, end.checksum)
             pending.clear()
-            await self._write(block)
+            await write(block)
 
         try:
             if found.first_offset <= found.high_watermark:
+                await self._check_stream(name)
                 async with aclosing(self._messages(name, number, found)) as batches:
                     async for batch in batches:
                         for message in batch:
@@ -335,34 +404,39 @@ class StreamExporter:
                             pending.append(encoded)
                             size += len(encoded)
                             if size >= BLOCK_BYTES and whole_appends([encoded]):
-                                await write()
+                                await flush()
                                 size = 0
                         advance(min(left, len(batch)))
                         left = max(0, left - len(batch))
+                await self._check_stream(name)
         except lc.NotFoundError:
             raise
         except lc.LiftbridgeError as error:
-            # `_same_stream` raises if no server is reachable or the stream was deleted. Otherwise only this
+            # `_check_stream` raises if no server is reachable or the stream was deleted. Otherwise only this
             # partition is unreadable.
-            await self._same_stream(name)
+            await self._check_stream(name)
             self._record_unreadable(name, number, error)
             del pending[whole_appends(pending) :]
         if pending:
-            await write()
-        end.removed.extend(self._removed)
-        await self._write(backup_pb2.Block(partition_end=end))
+            await flush()
+        end.removed.extend(removed)
+        await write(backup_pb2.Block(partition_end=end))
         self.messages += end.messages
         advance(left)
 
     def _record_overtaken(self, gap: lc.Gap) -> None:
         """Take note of messages that were removed during the export. The client has logged a warning."""
-        self._removed.append(backup_pb2.OffsetRange(first=gap.first, next=gap.next))
+        self._removed[gap.stream, gap.partition].append(
+            backup_pb2.OffsetRange(first=gap.first, next=gap.next)
+        )
 
     async def _messages(
         self, name: str, number: int, found: lc.PartitionContents
     ) -> AsyncGenerator[Sequence[bytes], None]:
-        """Yield the messages of a partition in batches. Raises NotFoundError if the stream is deleted."""
-        await self._same_stream(name)
+        """Yield the messages of a partition in batches. Raises NotFoundError if the stream is deleted.
+
+        They may be those of a later stream with the same name, unless `_check_stream` succeeds afterwards.
+        """
         async with self._client.subscribe(
             name,
             number,
@@ -379,12 +453,15 @@ class StreamExporter:
                 if limit.cancelled_caught:
                     # The stream may have been deleted and recreated. The subscription would then wait
                     # indefinitely for offsets that the new stream does not have.
-                    await self._same_stream(name)
+                    await self._check_stream(name)
                 elif batch:
                     yield batch
                 else:
                     break
-        await self._same_stream(name)
+
+
+def _deleted(name: str) -> lc.RpcError:
+    return lc.StreamDeletedError.of(lc.Reason.STREAM_DELETED, f"stream {name!r} was deleted")
 
 
 def _is_silent(stream: lc.StreamInfo, number: int, contents: lc.PartitionContents | None) -> bool:

@@ -14,11 +14,12 @@ Tests: tests/cli/streams/test_cli_stream_copy.py.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import AsyncExitStack, aclosing
 
 from liftbridge import client as lc
 from liftbridge.backup.export import BLOCK_BYTES, Advance, StreamExporter
+from liftbridge.backup.read_ahead import Write
 from liftbridge.backup.reporting import BackupReporter
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.coverage import Cause
@@ -40,7 +41,7 @@ class RepartitioningExporter(StreamExporter):
         self,
         client: lc.Client,
         name: str,
-        write: Callable[[backup_pb2.Block], Awaitable[None]],
+        write: Write,
         reporter: BackupReporter,
         partitions: int,
         *,
@@ -56,7 +57,9 @@ class RepartitioningExporter(StreamExporter):
         self._pending_bytes = 0
         self._next_offsets = list[int]()
 
-    async def _write_state(self, info: lc.StreamInfo, exported: ExportedStream, known: lc.Metadata) -> None:
+    async def _write_state(
+        self, info: lc.StreamInfo, exported: ExportedStream, known: lc.Metadata, write: Write
+    ) -> None:
         if self._consumers and (exported.problem or exported.has("cursor") or exported.has("queue")):
             self._reporter.note(
                 f"the messages get new offsets, so the cursors, groups, work queues and dead letters of "
@@ -78,7 +81,7 @@ class RepartitioningExporter(StreamExporter):
         definition.partitions = self._partitions
         description.definition = definition.SerializeToString()
         description.readonly[:] = range(self._partitions) if is_readonly else ()
-        await self._write(backup_pb2.Block(stream=description))
+        await write(backup_pb2.Block(stream=description))
 
     async def _write_messages(
         self, contents: Mapping[tuple[str, int], lc.PartitionContents], advance: Advance
@@ -87,6 +90,7 @@ class RepartitioningExporter(StreamExporter):
         first = 1 if any(each.first_offset > 0 for each in contents.values()) else 0
         self._next_offsets = [first] * self._partitions
         last: api_pb2.Message | None = None
+        await self._check_stream(self._name)
         async with AsyncExitStack() as stack:
             sources = {
                 number: await stack.enter_async_context(aclosing(self._decoded(number, found)))
@@ -100,6 +104,7 @@ class RepartitioningExporter(StreamExporter):
                         await self._add(last, has_successor=is_adjacent)
                     last = message
                 advance(len(batch))
+        await self._check_stream(self._name)
         if last is not None:
             await self._add(last, has_successor=False)
         await self._flush()

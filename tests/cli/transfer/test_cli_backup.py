@@ -180,9 +180,9 @@ def test_a_backup_of_all_streams_goes_on_without_deleted_ones(tmp_path):
         stubs = server.api()
         for name in ("a", "b", "c"):
             create(stubs, name)
-            publish_many(stubs, name, megabytes(2))
+            publish_many(stubs, name, megabytes(20 if name == "a" else 2))
         create(stubs, "empty")
-        # It waits for its reader after the first messages of `a`.
+        # It waits for its reader after the first messages of `a`, which has more than a backup reads ahead.
         with started(server, "backup", "--all", "-o", "-") as process:
             data = process.stdout.read(100_000)
             delete(stubs, "b")
@@ -195,10 +195,10 @@ def test_a_backup_of_all_streams_goes_on_without_deleted_ones(tmp_path):
             delete(stubs, name)
         done = cli(server, "restore", "-", stdin=data + rest)
         assert "lacks all or part of stream 'b': it was deleted" in done.err
-        assert "100 messages of 2 streams" in done.out
+        assert "1000 messages of 2 streams" in done.out
         listed = cli(server, "stream", "list").out.splitlines()
         assert {line.split("\t")[0] for line in listed} == {"a", "empty"}
-        assert len(read_all(stubs, "a")) == 100
+        assert len(read_all(stubs, "a")) == 1000
 
 
 def test_a_backup_of_all_streams_waits_for_the_leaders_of_new_ones(tmp_path):

@@ -15,8 +15,8 @@ If messages have expired, the comparison starts at the first object that contain
 
 Invariants:
 - Objects of another stream with the same name are never used.
-- Memory holds `MAX_CONCURRENT_UPLOADS` objects, the one that is being filled, and a few numbers for each of
-  the others.
+- Memory holds `UPLOAD_BYTES` of objects that are being sent, the one that is being filled, and a few numbers
+  for each of the others.
 
 Tests: tests/cli/transfer/test_object_backups.py.
 """
@@ -40,7 +40,8 @@ from liftbridge.backup.objects.manifest import (
     data_name,
     encode_messages,
 )
-from liftbridge.backup.objects.store import ListedObject, ObjectStore
+from liftbridge.backup.objects.store import MAX_CONCURRENT_REQUESTS, ListedObject, ObjectStore
+from liftbridge.backup.read_ahead import Write
 from liftbridge.backup.reporting import BackupReporter
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.stream_state.messages import (
@@ -51,10 +52,11 @@ from liftbridge.stream_state.messages import (
     stored_form,
 )
 from liftbridge.util.formatting import counted
+from liftbridge.util.wakeup import Wakeup
 
 OBJECT_BYTES = 16 << 20
 """The target size of an object before compression. The block that reaches this size is the last one."""
-MAX_CONCURRENT_UPLOADS = 4
+UPLOAD_BYTES = 4 * OBJECT_BYTES
 
 
 class ObjectUploader:
@@ -71,19 +73,29 @@ class ObjectUploader:
         self._number = number
         self._listed = listed
         self._tasks = tasks
-        self._room = trio.Semaphore(MAX_CONCURRENT_UPLOADS)
+        self._threads = trio.CapacityLimiter(MAX_CONCURRENT_REQUESTS)
+        self._uploads = 0
+        self._bytes = 0
+        self._finished = Wakeup()
 
-    async def start(self, stored: backup_pb2.StoredObject, blocks: list[backup_pb2.Block]) -> None:
-        """Start uploading an object. `stored` gets its name and size when the upload completes."""
-        await self._room.acquire()
-        self._tasks.start_soon(self._upload, stored, blocks)
+    async def start(self, stored: backup_pb2.StoredObject, blocks: list[backup_pb2.Block], size: int) -> None:
+        """Start uploading an object with `size` bytes of messages. `stored` gets its name when that ends."""
+        while self._uploads >= MAX_CONCURRENT_REQUESTS or self._bytes >= UPLOAD_BYTES:
+            await self._finished.wait()
+        self._uploads += 1
+        self._bytes += size
+        self._tasks.start_soon(self._upload, stored, blocks, size)
 
-    async def _upload(self, stored: backup_pb2.StoredObject, blocks: list[backup_pb2.Block]) -> None:
+    async def _upload(
+        self, stored: backup_pb2.StoredObject, blocks: list[backup_pb2.Block], size: int
+    ) -> None:
         stored.name, stored.bytes, sent = await trio.to_thread.run_sync(
-            self._send, blocks, abandon_on_cancel=True
+            self._send, blocks, abandon_on_cancel=True, limiter=self._threads
         )
         self.messages += stored.messages if sent else 0
-        self._room.release()
+        self._uploads -= 1
+        self._bytes -= size
+        self._finished.wake()
 
     def _send(self, blocks: list[backup_pb2.Block]) -> tuple[str, int, bool]:
         data = encode_messages(blocks)
@@ -166,13 +178,19 @@ class _PartitionBackupChunker:
             return
         new = self._object
         blocks = self._blocks
+        size = self._size
         self._begin()
         if self._old and _content(self._old[0]) == _content(new):
             self._partition.objects.append(self._old[0])
             self._partition.objects[-1].expires = new.expires  # manifests of older versions lack this field
         else:
             self._partition.objects.append(new)
-            await self._uploads.start(self._partition.objects[-1], blocks)
+            await self._uploads.start(self._partition.objects[-1], blocks, size)
+
+    async def finish(self, next_offset: int) -> None:
+        """Cut the last object, and record that the partition was read up to an offset."""
+        await self.cut()
+        self._partition.next_offset = next_offset
 
 
 def _content(stored: backup_pb2.StoredObject) -> tuple[int, ...]:
@@ -204,7 +222,7 @@ class IncrementalBackup(StreamExporter):
         self._base = base
         self._usable = usable
         self._uploads = uploads
-        self._cutter: _PartitionBackupChunker | None = None
+        self._chunkers: dict[tuple[str, int], _PartitionBackupChunker] = {}
         self._compacted: dict[str, bool] = {}
 
     async def run(self) -> None:
@@ -219,7 +237,12 @@ class IncrementalBackup(StreamExporter):
                     kept.knows_expiry = old.knows_expiry
                     # End before a lost object, because the next backup continues after the last one.
                     kept.objects.extend(takewhile(self._is_usable, old.objects))
-        for name, count in self.missed.items():
+        # The entries were added in the order in which the leaders answered.
+        self.manifest.partitions = {
+            name: dict(sorted(partitions.items()))
+            for name, partitions in sorted(self.manifest.partitions.items())
+        }
+        for name, count in sorted(self.missed.items()):
             self._reporter.note(
                 f"retention or a purge has removed {counted(count, 'message')} of stream {name} since backup "
                 f"{self._base.summary.number}, so no backup has them; to keep all, back up more often or "
@@ -239,11 +262,13 @@ class IncrementalBackup(StreamExporter):
 
     async def _take(self, block: backup_pb2.Block) -> None:
         if block.HasField("messages"):
-            assert self._cutter is not None
             del block.messages.removed[:]  # the manifest has them
-            await self._cutter.add(block)
-            return
-        self.manifest.add(block)
+            await self._chunkers[block.messages.stream, block.messages.partition].add(block)
+        elif block.HasField("partition_end"):
+            end = block.partition_end
+            await self._chunkers.pop((end.stream, end.partition)).finish(end.next_offset)
+        else:
+            self.manifest.add(block)
 
     async def _contents(self) -> dict[tuple[str, int], lc.PartitionContents]:
         contents = await super()._contents()
@@ -273,8 +298,27 @@ class IncrementalBackup(StreamExporter):
         self.manifest.partitions.setdefault(name, {})[number] = new
         return new
 
+    def _expected_bytes(self, name: str, number: int, found: lc.PartitionContents) -> int:
+        whole = super()._expected_bytes(name, number, found)
+        old = self._old_partitions(name).get(number)
+        if old is None or not found.stored or not self._reusable(name, found, old):
+            return whole
+        return whole * min(max(0, found.next_offset - old.next_offset), found.stored) // found.stored
+
+    def _reusable(
+        self, name: str, found: lc.PartitionContents, old: backup_pb2.StoredPartition
+    ) -> list[backup_pb2.StoredObject]:
+        """Return the old objects whose messages need not be read again, unless the log was truncated."""
+        objects = [each for each in old.objects if each.last_offset >= found.first_offset]
+        changed = self._compacted.get(name, True) or old.compacted or (found.erasures or 0) != old.erasures
+        grown = not changed and old.knows_expiry and found.first_offset >= old.first_offset
+        if not grown or not all(map(self._is_usable, objects)):
+            return []
+        now = time.time_ns()
+        return list(takewhile(lambda each: not 0 < each.expires <= now, objects))
+
     async def _write_partition(
-        self, name: str, number: int, found: lc.PartitionContents, advance: Advance
+        self, name: str, number: int, found: lc.PartitionContents, write: Write, advance: Advance
     ) -> None:
         old = self._old_partitions(name).get(number, backup_pb2.StoredPartition())
         objects = [each for each in old.objects if each.last_offset >= found.first_offset]
@@ -289,7 +333,7 @@ class IncrementalBackup(StreamExporter):
         except lc.NotFoundError:
             raise
         except lc.LiftbridgeError as error:
-            await self._same_stream(name)
+            await self._check_stream(name)
             self._record_unreadable(name, number, error)
             return
         if truncated:
@@ -303,21 +347,15 @@ class IncrementalBackup(StreamExporter):
         new.compacted = self._compacted.get(name, True)
         new.erasures = found.erasures or 0
         new.mirror_time = 0 if found.mirror_time is None else max(found.mirror_time, 1)
-        changed = truncated or new.compacted or old.compacted or new.erasures != old.erasures
         new.knows_expiry = True
-        grown = not changed and old.knows_expiry and found.first_offset >= old.first_offset
-        if grown and len(usable) == len(objects):
-            now = time.time_ns()
-            kept = list(takewhile(lambda each: not 0 < each.expires <= now, objects))
+        if not truncated and (kept := self._reusable(name, found, old)):
             new.objects.extend(kept)
-            start = kept[-1].last_offset + 1 if kept else found.first_offset
+            start = kept[-1].last_offset + 1
             usable = objects[len(kept) :]
             advance(start - found.first_offset)
             found = replace(found, first_offset=start)
-        self._cutter = _PartitionBackupChunker(new, usable, self._uploads)
-        await super()._write_partition(name, number, found, advance)
-        await self._cutter.cut()
-        new.next_offset = max([found.high_watermark, *(each.last_offset for each in new.objects[-1:])]) + 1
+        self._chunkers[name, number] = _PartitionBackupChunker(new, usable, self._uploads)
+        await super()._write_partition(name, number, found, write, advance)
 
     async def _lacks_deletions(
         self, name: str, number: int, last: backup_pb2.StoredObject, high_watermark: int
