@@ -2,7 +2,8 @@
 
 `export.py` turns streams into the blocks of proto/backup.proto, and `plan.py` and `restore.py` turn blocks
 into streams. In between, blocks are kept in a file (`file_format.py`) or in object storage (`objects/`), or
-are passed on directly (`copy.py`).
+are passed on directly (`copy.py`). `read_ahead.py` lets an export read partitions concurrently, and
+`pipeline.py` lets the requests of a restore overlap.
 
 This module imports none of the others, so that `liftbridge --help` stays fast.
 """

@@ -39,6 +39,7 @@ from liftbridge.stream_state.description import (
 )
 from liftbridge.stream_state.kinds import kind_of
 from liftbridge.stream_state.state import ExportedStream, items_in
+from liftbridge.util.concurrency import visit_all
 
 NextBlock = Callable[[], Awaitable[backup_pb2.Block]]
 
@@ -87,6 +88,11 @@ class PlannedStream:
     existing: bool = False
 
     @property
+    def depth(self) -> int:
+        """The number of parents above this stream, since dead letters may have dead letters."""
+        return 0 if self.parent is None else self.parent.depth + 1
+
+    @property
     def stops_being_keyed(self) -> bool:
         was_keyed = settings_in_effect(self.source.description).is_keyed
         return was_keyed and not settings_of_request(self.definition).is_keyed
@@ -113,6 +119,7 @@ class RestorePlanner:
         streams: keyed by their names in the backup. A dead-letter stream comes after its parent.
         max_request_bytes: the target cluster's request size limit.
         stores_state: whether the target cluster supports the `RestoreState` RPC.
+        orders_requests: whether its servers store overlapping requests in their order.
     """
 
     def __init__(self, choices: RestoreOptions, reporter: BackupReporter) -> None:
@@ -120,6 +127,7 @@ class RestorePlanner:
         self.streams: dict[str, PlannedStream] = {}
         self.max_request_bytes: int | None = None
         self.stores_state = True
+        self.orders_requests = False
         self._reporter = reporter
 
     @property
@@ -261,7 +269,8 @@ class RestorePlanner:
 
     async def check_target(self, client: lc.Client) -> None:
         """Ask the target cluster to validate each stream and to complete its settings."""
-        for planned in self.streams.values():
+
+        async def check(planned: PlannedStream) -> None:
             try:
                 refusal = await self._ask_target(client, planned)
             except lc.UnsupportedError:
@@ -282,6 +291,8 @@ class RestorePlanner:
                     f"finished jobs again. The cluster cannot take them: {refusal}"
                 )
             self._report_changes(planned)
+
+        await visit_all(check, self.streams.values())
 
     async def _ask_target(self, client: lc.Client, planned: PlannedStream) -> str:
         """Validate one stream with the target. Return why it cannot restore work queues, or ""."""
@@ -305,6 +316,7 @@ class RestorePlanner:
                 f"stream {planned.name} loses the durability `replicated`, which needs servers of version 0.9"
             )
         self.max_request_bytes = answer.max_request_bytes
+        self.orders_requests = answer.orders_requests
         if answer.replication_factor < definition.replicationFactor:
             planned.definition.replicationFactor = answer.replication_factor
             self._reporter.note(

@@ -5,6 +5,9 @@ is read-only, and refuses workers, until it has all its messages and its state, 
 verification. If the restore fails, the streams that it has created are deleted. If it is killed, the next
 restore replaces them.
 
+No step waits a round trip for each partition or block: `pipeline.py` overlaps the requests with messages, and
+the other steps visit partitions and streams concurrently.
+
 Tests: tests/cli/transfer/test_cli_backup.py, tests/cli/transfer/test_cli_restore.py,
     tests/cli/transfer/test_cli_backup_state.py.
 """
@@ -14,7 +17,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 
@@ -24,6 +27,7 @@ from liftbridge import client as lc
 from liftbridge.backup.export import Advance
 from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.file_inventory import BackupFileInventory
+from liftbridge.backup.pipeline import RestorePipeline, open_pipeline
 from liftbridge.backup.plan import (
     NextBlock,
     PlannedStream,
@@ -41,16 +45,19 @@ from liftbridge.stream_state.kinds import PAGE_BYTES, kind_of
 from liftbridge.stream_state.messages import (
     checksum_of,
     current_form,
+    decode_stored,
     offset_of,
     stored_form,
     whole_appends,
     without_append,
 )
 from liftbridge.stream_state.state import ItemKey, by_key, changes, in_batches, limited
-from liftbridge.util.formatting import duration_text
+from liftbridge.util.concurrency import visit_all
+from liftbridge.util.formatting import counted, duration_text
 from liftbridge.util.printable import printable
 
-CURSORS_AT_ONCE = 64
+# The controller commits one change at a time, so more streams would only make each call wait longer.
+STREAMS_AT_ONCE = 32
 CLEANUP_TIMEOUT = 30.0
 # How long the restore waits for a restarting server. Giving up would discard what may be hours of work.
 RESTART_TIMEOUT = 120.0
@@ -178,7 +185,7 @@ class RestoreDryRun:
         """Prepare the streams before their messages arrive. A dry run does nothing."""
 
     async def _store(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
-        """Store one request's worth of messages. A dry run does nothing."""
+        """Begin to store one request's worth of messages. A dry run does nothing."""
 
     async def _end_partition(self, stream: RestoredStream, number: int, next_offset: int) -> None:
         stream.partitions[number].next_offset = next_offset
@@ -189,6 +196,8 @@ class RestoreDryRun:
 
 class StreamRestorer(RestoreDryRun):
     """A restore of a backup's streams into a cluster. `timeout` is the user's timeout for each call."""
+
+    _pipeline: RestorePipeline  # exists while the messages are restored
 
     def __init__(
         self, choices: RestoreOptions, reporter: BackupReporter, client: lc.Client, timeout: float | None
@@ -203,41 +212,64 @@ class StreamRestorer(RestoreDryRun):
         await self.plan.check_names(self._client)
         await self.plan.check_target(self._client)
         try:
-            await self.read_messages(block, next_block)
-            for stream in self.streams.values():
-                # In this order, one of the two reports old messages, whenever retention removes them.
-                await self._warn_of_retention(stream.name)
-                await self._verify(stream)
-            for stream in self.streams.values():
-                await self._import_state(stream, self._final_state(stream))
-            # Finish in reverse order, so that each dead-letter stream is writable before its parent. Workers
-            # may need it as soon as the parent is writable.
-            for stream in reversed(self.streams.values()):
-                await self._finish(stream)
+            async with open_pipeline(is_ordered=self.plan.orders_requests) as self._pipeline:
+                await self.read_messages(block, next_block)
+            # In this order, one of the two reports old messages, whenever retention removes them.
+            await visit_all(self._warn_of_retention, (stream.name for stream in self.streams.values()))
+            await self._verify()
+            await visit_all(
+                lambda stream: self._import_state(stream, self._final_state(stream)),
+                self.streams.values(),
+                STREAMS_AT_ONCE,
+            )
+            # Each dead-letter stream must be writable before its parent, whose workers may need it at once.
+            for streams in reversed(self._generations()):
+                await visit_all(self._finish, streams, STREAMS_AT_ONCE)
         except BaseException:
             with trio.move_on_after(CLEANUP_TIMEOUT) as scope:
                 scope.shield = True
-                for stream in self.streams.values():
-                    await self._delete(stream)
+                await visit_all(self._delete, self.streams.values(), STREAMS_AT_ONCE)
             raise
+
+    def _generations(self) -> list[list[RestoredStream]]:
+        """Group the streams so that each dead-letter stream is in a later group than its parent."""
+        streams = self.streams.values()
+        depths = sorted({stream.plan.depth for stream in streams})
+        return [[stream for stream in streams if stream.plan.depth == depth] for depth in depths]
 
     async def _begin(self) -> None:
         self.streams = {name: each for name, each in self.streams.items() if not each.plan.existing}
-        for stream in self.streams.values():
-            if self.plan.choices.replaces_empty and stream.plan.parent is None:
-                await self._delete_empty(stream.name)
-            definition = stream.plan.definition
-            with several_subjects(definition):
-                replicas = await self._client.cluster.begin_restore(
-                    definition.SerializeToString(), restore_id=stream.restore_id
-                )
-            stream.created = (await self._client.stream(stream.name)).creation_timestamp
-            if replicas < definition.replicationFactor:
-                self._reporter.note(fewer_replicas_text(stream.name, replicas, definition.replicationFactor))
-            items = stream.plan.source.items
-            await self._import_state(
-                stream, [each for each in items if (kind := kind_of(each)) and kind.before_messages]
+        errors = list[Exception]()
+
+        async def create(stream: RestoredStream) -> None:
+            # A failure must not cancel the other creations, or the cleanup would not know their streams.
+            try:
+                if not errors:
+                    await self._create(stream)
+            except (BackupError, lc.LiftbridgeError) as error:
+                errors.append(error)
+
+        for streams in self._generations():
+            # Older servers would give streams that are created concurrently the same leaders.
+            await visit_all(create, streams, STREAMS_AT_ONCE if self.plan.orders_requests else 1)
+        if errors:
+            raise errors[0]
+
+    async def _create(self, stream: RestoredStream) -> None:
+        if self.plan.choices.replaces_empty and stream.plan.parent is None:
+            await self._delete_empty(stream.name)
+        definition = stream.plan.definition
+        with several_subjects(definition):
+            replicas = await self._client.cluster.begin_restore(
+                definition.SerializeToString(), restore_id=stream.restore_id, timeout=self._timeout
             )
+        stream.created = (await self._client.stream(stream.name)).creation_timestamp
+        if replicas < definition.replicationFactor:
+            self._reporter.note(fewer_replicas_text(stream.name, replicas, definition.replicationFactor))
+        items = stream.plan.source.items
+        await self._import_state(
+            stream, [each for each in items if (kind := kind_of(each)) and kind.before_messages]
+        )
 
     async def _delete_empty(self, name: str) -> None:
         """Delete a stream that never had a message. Raises BackupError for any other."""
@@ -254,56 +286,83 @@ class StreamRestorer(RestoreDryRun):
         text = f"stream {name!r} has just received a message, or has a partition without a leader; try again"
         raise BackupError(text, BackupFailureKind.EXISTS)
 
-    async def _store(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
-        await self._restore_messages(stream, number, messages)
+    async def _take_messages(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
+        # Preparing a whole block at once would leave the pipeline empty meanwhile.
+        piece = list[bytes]()
+        room = self._pipeline.request_bytes
+        for message in messages:
+            piece.append(message)
+            room -= len(message)
+            if room <= 0 and not decode_stored(message).continued:
+                await super()._take_messages(stream, number, piece)
+                piece = []
+                room = self._pipeline.request_bytes
+        await super()._take_messages(stream, number, piece)
 
-    async def _advance_to(self, stream: RestoredStream, number: int, end: int, *, is_whole: bool) -> int:
-        """Let a partition continue at `end`, tell it what the backup lacks, and return its next offset."""
+    async def _store(self, stream: RestoredStream, number: int, messages: Sequence[bytes]) -> None:
+        call = self._call_for(stream, number, messages)
+
+        async def send(after: int) -> None:
+            await call(after)
+
+        end = offset_of(messages[-1]) + 1
+        await self._pipeline.add((stream.name, number), send, sum(map(len, messages)), end)
+
+    async def _advance_to(self, stream: RestoredStream, number: int, end: int, *, is_whole: bool) -> None:
+        """Let a partition continue at `end`, and tell it what the backup lacks."""
         inventory = self._inventory.of(stream.plan.source.description.name, number)
         missing = [offsets for cause, offsets in inventory.missing if cause is not Cause.REMOVED]
         if not is_whole:
             missing.append(range(inventory.end, end))
-        return await self._restore_messages(stream, number, next_offset=end, missing=missing)
+        call = self._call_for(stream, number, next_offset=end, missing=missing)
 
-    async def _restore_messages(
+        async def send(after: int) -> None:
+            next_offset = await call(after)
+            if is_whole and next_offset != end:
+                raise BackupError(
+                    f"partition {number} of stream {stream.name!r} ends at offset {next_offset}, not "
+                    f"{end}: something else has written to it"
+                )
+            stream.partitions[number].next_offset = next_offset
+
+        await self._pipeline.add((stream.name, number), send, 0, end)
+
+    def _call_for(
         self,
         stream: RestoredStream,
         number: int,
         messages: Sequence[bytes] = (),
         next_offset: int = 0,
         missing: Sequence[range] = (),
-    ) -> int:
+    ) -> Callable[[int], Awaitable[int]]:
+        """Prepare a `RestoreMessages` call, which takes its `after` and returns the next offset."""
         # Erased offsets belong to the log. Before its start, reads would report them as removed.
         first = offset_of(messages[0]) if messages else next_offset
         inventory = self._inventory.of(stream.plan.source.description.name, number)
         lacked = *missing, *(offsets for _, offsets in inventory.missing)
         ends = (each.stop for each in lacked if each and each.start < first)
         start = max([stream.selection.starts.get(number, 0), *ends])
-        return await self._client.cluster.restore_messages(
+        return lambda after: self._client.cluster.restore_messages(
             stream.name,
             number,
             messages,
             next_offset=next_offset,
             missing=missing,
             emptied=max(0, first - start),
+            after=after,
             restore_id=stream.restore_id,
             created=stream.created,
             timeout=self._timeout,
         )
 
     async def _end_partition(self, stream: RestoredStream, number: int, next_offset: int) -> None:
-        end_offset = await self._advance_to(stream, number, next_offset, is_whole=True)
-        if end_offset != next_offset:
-            raise BackupError(
-                f"partition {number} of stream {stream.name!r} ends at offset {end_offset}, not "
-                f"{next_offset}: something else has written to it"
-            )
-        await super()._end_partition(stream, number, next_offset)
+        await self._advance_to(stream, number, next_offset, is_whole=True)
 
     async def _handle_gap(self, gap: backup_pb2.Gap) -> None:
         stream = self.streams.get(gap.stream)
         if stream is None:
             return
+        await self._pipeline.drain()
         if gap.deleted and not any(each.messages for each in stream.partitions.values()):
             del self.streams[gap.stream]
             await self._client.delete_stream(stream.name)
@@ -316,9 +375,7 @@ class StreamRestorer(RestoreDryRun):
                 reached[item.partition] = max(reached[item.partition], item.cursor + 1)
         for number, end in reached.items():
             if stream.partitions[number].next_offset is None:
-                stream.partitions[number].next_offset = await self._advance_to(
-                    stream, number, end, is_whole=False
-                )
+                await self._advance_to(stream, number, end, is_whole=False)
 
     # -- state -------------------------------------------------------------------------------------------
 
@@ -352,36 +409,40 @@ class StreamRestorer(RestoreDryRun):
 
     async def _set_cursors(self, stream: RestoredStream, cursors: Sequence[State]) -> None:
         """Store cursors with `SetCursor`, for older servers that lack the `RestoreState` RPC."""
-        limiter = trio.CapacityLimiter(CURSORS_AT_ONCE)
-
-        async def store(item: State) -> None:
-            async with limiter:
-                await self._client.set_cursor(
-                    item.name, stream.name, item.partition, item.cursor, created=stream.created
-                )
-
-        async with trio.open_nursery() as nursery:
-            for item in cursors:
-                nursery.start_soon(store, item)
+        await visit_all(
+            lambda item: self._client.set_cursor(
+                item.name, stream.name, item.partition, item.cursor, created=stream.created
+            ),
+            cursors,
+        )
 
     # -- verification and cleanup ------------------------------------------------------------------------
 
-    async def _verify(self, stream: RestoredStream) -> None:
-        """Read a restored stream back, and compare it with what was sent."""
-        total = sum(each.messages for each in stream.partitions.values())
-        with self._reporter.progress(total, f"checking {printable(stream.name)}") as advance:
-            for number, sent in stream.partitions.items():
-                if not sent.messages or sent.next_offset is None:
-                    continue
-                count, checksum = await self._read(stream.name, number, sent.next_offset, advance)
-                where = f"partition {number} of stream {stream.name}"
-                if count < sent.messages:
-                    self._reporter.note(
-                        f"{where} has {count} of {sent.messages} messages: its retention has removed the "
-                        "others, or they have expired. --retention-max-age 0s keeps all"
-                    )
-                elif (count, checksum) != (sent.messages, sent.checksum):
-                    raise BackupError(f"{where} differs from the backup; please report this defect")
+    async def _verify(self) -> None:
+        """Read the restored streams back, and compare them with what was sent."""
+        names = [stream.name for stream in self.streams.values()]
+        label = printable(names[0]) if len(names) == 1 else counted(len(names), "stream")
+        partitions = [
+            (stream.name, number, sent)
+            for stream in self.streams.values()
+            for number, sent in stream.partitions.items()
+        ]
+        with self._reporter.progress(self.messages, f"checking {label}") as advance:
+            await visit_all(lambda each: self._verify_partition(*each, advance), partitions)
+
+    async def _verify_partition(
+        self, name: str, number: int, sent: RestoredPartition, advance: Advance
+    ) -> None:
+        if sent.messages and sent.next_offset is not None:
+            count, checksum = await self._read(name, number, sent.next_offset, advance)
+            where = f"partition {number} of stream {name}"
+            if count < sent.messages:
+                self._reporter.note(
+                    f"{where} has {count} of {sent.messages} messages: its retention has removed the "
+                    "others, or they have expired. --retention-max-age 0s keeps all"
+                )
+            elif (count, checksum) != (sent.messages, sent.checksum):
+                raise BackupError(f"{where} differs from the backup; please report this defect")
 
     async def _read(self, name: str, number: int, end: int, advance: Advance) -> tuple[int, int]:
         """Return the number and the checksum of the messages in a partition."""
