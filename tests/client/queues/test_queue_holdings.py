@@ -96,8 +96,26 @@ def test_credit_follows_the_duration_of_jobs(duration, offers):
 def test_large_jobs_get_a_small_reserve():
     credit, (only,) = credit_of(1, 1e-5)
     credit.size = 1 << 20
+    credit.link.on_delivered(100 << 20, 0.0)
     credit.share(1, 0.0)
     assert only.offer == 17
+
+
+@pytest.mark.parametrize(("duration", "prefetched"), [(1e-5, 5000), (0.01, 33), (1.0, 1), (5.0, 0)])
+def test_distant_worker_prefetches_for_two_round_trips(duration, prefetched):
+    credit = CreditAllocator(None)
+    credit.partitions.append(only := opened())
+    credit.update_duration(duration)
+    credit.update_round_trip(0.15)
+    credit.share(1, 0.0)
+    assert only.offer == 1 + prefetched
+
+
+def test_reserve_of_the_program_is_not_exceeded_at_a_distance():
+    credit, (only,) = credit_of(1, 1e-5)
+    credit.update_round_trip(0.15)
+    credit.share(1, 0.0)
+    assert only.offer == 1 + 1000
 
 
 def test_partitions_take_turns_with_slow_jobs():

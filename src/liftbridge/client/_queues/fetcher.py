@@ -58,7 +58,7 @@ class WorkerJobFetcher:
 
     Args:
         opening: The first request of each `Work` call, with the stream, the group and the queue settings.
-        max_reserve: The maximum number of prefetched jobs.
+        max_reserve: The maximum number of prefetched jobs, or None for the default.
 
     Attributes:
         stopped: Whether `take` has stopped returning jobs.
@@ -74,7 +74,7 @@ class WorkerJobFetcher:
         options: Options,
         watch: PartitionWatcher,
         opening: queue_pb2.Open,
-        max_reserve: int,
+        max_reserve: int | None,
     ) -> None:
         self._router = router
         self._options = options
@@ -292,9 +292,15 @@ class WorkerJobFetcher:
         for job in holdings.take(response, now):
             if job.result is not JobResult.RELEASE:
                 logger.warning("%s", _lost_job_text(job))
+        if was_usable and response.received:
+            self.credit.update_round_trip(now - holdings.heard_at)
+        elif response.HasField("opened"):
+            self.credit.on_call_opened()
+            holdings.extend()  # this measures the round trip, which the opening of a queue does not
         if arrived := len(response.jobs):
             self.credit.size = size / arrived
-        elif was_usable:  # measure the round-trip time only on responses that carry no jobs
+            self.credit.link.on_delivered(size, now)
+        elif was_usable:  # other responses may have waited for jobs
             self.credit.update_patience(now - holdings.heard_at)
         if holdings.reserve:
             if holdings not in self._ready:

@@ -79,7 +79,7 @@ class ClientWorkQueueMixin:
         retry_delay: float | None = None,
         max_retry_delay: float | None = None,
         lease: float = 10.0,
-        reserve: int = 1000,
+        reserve: int | None = None,
         start: Literal["earliest", "new"] = "earliest",
         ordered: bool = False,
     ) -> None:
@@ -133,7 +133,7 @@ class ClientWorkQueueMixin:
         retry_delay: float | None = None,
         max_retry_delay: float | None = None,
         lease: float = 10.0,
-        reserve: int = 1000,
+        reserve: int | None = None,
         start: Literal["earliest", "new"] = "earliest",
         ordered: bool = False,
     ) -> AsyncIterator[Queue]:
@@ -154,7 +154,8 @@ class ClientWorkQueueMixin:
             max_retry_delay: The maximum redelivery delay in seconds. The default for a new queue is 300.
             lease: Seconds until the jobs of a dead worker are redelivered. A live worker keeps extending its
                 lease, so this does not limit the duration of a job.
-            reserve: The maximum number of prefetched jobs. With slow jobs, fewer or none are prefetched.
+            reserve: The maximum number of prefetched jobs. With slow jobs, fewer or none are prefetched. The
+                default is 1,000 next to the server, and grows with the distance up to 5,000.
             start: Whether a new queue includes the stored messages ("earliest") or only later ones ("new").
             ordered: Run the jobs of each key one at a time, in offset order. The queue then stays ordered,
                 also for workers that do not ask for it.

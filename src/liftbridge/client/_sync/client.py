@@ -548,7 +548,7 @@ class Client(_SyncWrapper[client.Client]):
         retry_delay: float | None = None,
         max_retry_delay: float | None = None,
         lease: float = 10.0,
-        reserve: int = 1000,
+        reserve: int | None = None,
         start: Literal["earliest", "new"] = "earliest",
         ordered: bool = False,
     ) -> None:
