@@ -57,6 +57,7 @@ class _Direction:
     """One direction of a connection. `opener` tells whether its sender has opened the connection."""
 
     reverse: _Direction
+    ports: tuple[int, int]  # of the sender and the receiver
 
     def __init__(
         self, route: Route, port: int, read: _socket.socket, write: _socket.socket, opener: bool
@@ -88,12 +89,14 @@ class Network:
     Attributes:
         rewrite: may change the data that the process with the given name receives.
         carried: the bytes that each route has carried while it had a delay.
+        unsent_limits: the TCP_NOTSENT_LOWAT of sockets, by their `ports`.
     """
 
     def __init__(self) -> None:
         self.listeners: dict[int, VirtualSocket] = {}
         self.rewrite: Callable[[str, bytes], bytes] = lambda target, data: data
         self.carried: Counter[Route] = Counter()
+        self.unsent_limits: dict[tuple[int, int], int] = {}
         self._ports = itertools.count(30000)
         self._cuts: set[Route] = set()
         self._refused: set[Route] = set()
@@ -242,6 +245,7 @@ class Network:
         forth = _Direction(route, own_port, near, far, opener=True)
         back = _Direction(route[::-1], own_port, far, near, opener=False)
         forth.reverse, back.reverse = back, forth
+        forth.ports, back.ports = (own_port, port), (port, own_port)
         for direction, sender in ((forth, sock.owner), (back, listener.owner)):
             direction.read.setblocking(False)
             self._directions[direction.read.fileno()] = direction
@@ -284,7 +288,8 @@ class Network:
 
     def _resume_sender(self, direction: _Direction) -> None:
         """Go on reading if there is room. Only a receiver that does not read lets `delayed` grow this far."""
-        has_room = len(direction.unsent) < SOCKET_BUFFER_BYTES and direction.delayed_bytes < MAX_DELAYED_BYTES
+        max_unsent = self.unsent_limits.get(direction.ports) or SOCKET_BUFFER_BYTES
+        has_room = len(direction.unsent) < max_unsent and direction.delayed_bytes < MAX_DELAYED_BYTES
         if direction.is_full and has_room and not direction.ended:
             direction.is_full = False
             self._senders.modify(direction.read, _READABLE_ONCE)

@@ -61,6 +61,8 @@ class VirtualSocket(socket.socket):
     def setsockopt(self, level: int, option: int, *value: Any) -> None:
         if level == socket.SOL_SOCKET:
             super().setsockopt(level, option, *value)
+        elif self.ports and (level, option) == (socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT):
+            world.network.unsent_limits[self.ports] = value[0]
 
     def getsockopt(self, level: int, option: int, *size: Any) -> Any:
         if (level, option) == (socket.SOL_SOCKET, socket.SO_ERROR):
