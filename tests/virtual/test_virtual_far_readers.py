@@ -7,7 +7,8 @@ import trio
 from virtual_cluster.calls import create
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet
-from virtual_cluster.steps import STREAM
+from virtual_cluster.steps import STREAM, until
+from virtual_cluster.world import world
 
 MIB = 1 << 20
 VALUE = bytes(16 * 1024)
@@ -78,3 +79,39 @@ async def test_reader_that_stops_holds_what_it_took_in_two_round_trips(cluster, 
         assert held < max(partitions * MIB, 2 * float(round_trip) * rate) + partitions * ABOVE_THE_CALL
         with trio.fail_after(1):
             await client.publish(LIVE, b"other calls go on")
+
+
+@pytest.mark.parametrize(
+    ("window", "value_bytes"), [("adaptive", "200000"), ("unlimited", "100"), ("unlimited", "200000")]
+)
+@scenario
+async def test_live_messages_overtake_backlogs_on_their_connection(cluster, window, value_bytes):
+    """With an unlimited window, as other gRPC libraries can have, only the server's socket holds it back."""
+    round_trip, rate = 0.03, 2 * MIB
+    await form_with_backlog(cluster, 24 * MIB, partitions=24)
+    cluster.network.link("client", ["s1"], round_trip, rate)
+    value = bytes(int(value_bytes))
+    # The sockets of the virtual network have a fixed buffer of about 256 KiB.
+    limit = 0.1 + 5 * round_trip + 2 * len(value) / rate + (MIB / 2 / rate if window == "unlimited" else 0)
+    async with (
+        cluster.client(**{"stream_window": 1 << 30} if window == "unlimited" else {}) as client,
+        client.subscribe(LIVE) as live,
+        reading(client, "all_partitions") as messages,
+        trio.open_nursery() as tasks,
+    ):
+        await read(messages, 3 * MIB)
+        replay = []
+
+        async def read_more():
+            replay.append(await read(messages, 10 * MIB))
+
+        tasks.start_soon(read_more)
+        for _ in range(4):
+            began = trio.current_time()
+            await client.publish(LIVE, value)
+            await anext(live)
+            world.log(f"a live message takes {trio.current_time() - began:.3f} s")
+            assert trio.current_time() - began < limit
+            await trio.sleep(0.7)
+        await until(lambda: replay)
+        assert replay[0] > 0.85 * rate

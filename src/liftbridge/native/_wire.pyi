@@ -954,6 +954,8 @@ class RequestBudgetBase:
 
 class ConnectionFlowControl:
     send_window: int
+    max_queued: int
+    sent: Final[int]
     frame_size: int
     partial_bytes: Final[int]
     max_partial_bytes: int

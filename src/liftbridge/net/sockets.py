@@ -100,6 +100,12 @@ class SocketConnection(SocketConnectionBase):
         await self.read(keep)
         return bytes(received)
 
+    def limit_unsent(self, size: int) -> None:
+        """Let the kernel hold about `size` bytes beyond those in flight, or its default amount for 0."""
+        if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+            with suppress(OSError):  # the kernel lacks the option, or the socket is closed or not for TCP
+                self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
+
     async def finish(self) -> None:
         """Flush the output, shut down the sending side, and wait up to a second for the peer to close.
 

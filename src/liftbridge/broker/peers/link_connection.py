@@ -23,6 +23,7 @@ from liftbridge.client.lowlevel import header_blocks, socket_errors
 from liftbridge.native._wire import ConnectionFlowControl, Http2FrameReader
 from liftbridge.net.rpc import Http2MessageStream, RpcLimits
 from liftbridge.net.rpc.request_budget import RequestBudget
+from liftbridge.net.rpc.send_queue import SendQueue
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.protocol import http2
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
@@ -97,6 +98,7 @@ class LinkConnection:
             max_partial_bytes=_LIMITS.max_held,  # only links reserve memory, and one reaches neither limit
             on_probe_delayed=lambda: self._flow.answer_probe(),
         )
+        self.send_queue = SendQueue(self._flow, transport, write_buffer, limits_unsent=False)
         scheme = "http" if transport.session is None else "https"
         self._head = header_blocks.NO_TABLE + _literals(
             {":method": "POST", ":scheme": scheme, ":authority": address}
@@ -109,7 +111,7 @@ class LinkConnection:
         self._block = bytearray()  # the header block that is arriving
         self._block_ends_call = False
         self._is_ready = False  # whether the other end's SETTINGS have arrived
-        self._changed = trio.lowlevel.ParkingLot()  # for them, and for room to send
+        self._changed = trio.lowlevel.ParkingLot()
         self._retired_because = ""
         self._reading = trio.CancelScope()
 
@@ -229,20 +231,13 @@ class LinkConnection:
             self._flow.write(http2.rst_stream(stream.id, Http2ErrorCode.CANCEL))
             self._end_call(stream, RpcError.of(Reason.CANCELLED, "the call was cancelled"))
 
-    async def wait_for_room(self) -> None:
-        self._transport.output.when_sent(self.pass_room_on)
-        await self._changed.park()
-
-    def pass_room_on(self) -> None:
-        self._changed.unpark_all()
-
     def _end_call(self, stream: OutgoingStream, error: RpcError | None) -> None:
         del self._streams[stream.id]
         stream.error = error
         stream.finished = True
         stream.feed_end()
         stream.wake_sender()
-        self._changed.unpark_all()
+        self.send_queue.wake_all()
         if self._retired_because and not self._streams:
             self.close(self._retired_because)
 
@@ -290,7 +285,7 @@ class LinkConnection:
             self._transport.output.write_urgent(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
         elif kind == http2.WINDOW_UPDATE:
             self._flow.send_window += _increment(payload)
-            self._changed.unpark_all()
+            self.send_queue.pass_on()
         elif kind == http2.GOAWAY:
             last_accepted = http2.parse_uint32(payload[:4], "GOAWAY") & http2.MAX_STREAM_ID
             reason = bytes(payload[8:]).decode("utf-8", "replace") or "no reason given"

@@ -66,6 +66,8 @@ cdef class ConnectionFlowControl:
     cdef Http2FrameReader reader
     cdef readonly RequestBudgetBase account
     cdef public int64_t send_window  # how many bytes the client accepts
+    cdef public int64_t max_queued  # a limit of the send buffer besides that of the account
+    cdef readonly int64_t sent  # bytes of DATA so far
     cdef public size_t frame_size  # the maximum size of a frame for the client
     cdef readonly int64_t held  # bytes of requests that are unread, being handled, or waiting for acks
     cdef int64_t granted  # see `RequestBudgetBase`

@@ -406,6 +406,7 @@ cdef class ConnectionFlowControl:
         self.account = account
         writer.charge(account)
         self.send_window = send_window
+        self.max_queued = MAX_WINDOW
         self.frame_size = frame_size
         self.max_partial_bytes = max_partial_bytes
         self.full_window = self.max_window = reader.window
@@ -437,7 +438,7 @@ cdef class ConnectionFlowControl:
     cpdef int64_t send_room(self) noexcept:
         """Return how many bytes of DATA may be written now: the smaller of the send window and the
         free buffer space."""
-        cdef int64_t room = self.account.write_room(self.writer.queued)
+        cdef int64_t room = min(self.account.write_room(self.writer.queued), self.max_queued - self.writer.queued)
         return room if room < self.send_window else self.send_window
 
     cpdef void hold(self, int64_t change) noexcept:
@@ -573,6 +574,7 @@ cdef class ConnectionFlowControl:
         """
         self.due_updates += 2 * whole + size // TYPICAL_WINDOW_UPDATE
         self.due_ping = True
+        self.sent += size
         self.sent_since_probe += size
         if self.sent_since_probe >= PROBE_BYTES:
             self.answer_probe()

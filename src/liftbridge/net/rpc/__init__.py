@@ -1,10 +1,10 @@
 """A gRPC server for Trio, which runs purerpc services on its own HTTP/2 transport.
 
 `server` accepts a connection, `connection` reads its frames and `headers` decodes them, a `stream` buffers
-the request and sends responses, and `call` runs the servicer's method. `limits` defines the limits for each
-peer, and `request_budget` and `budget` the memory that all share. A handler gets a `context`, a `request` and
-`messages`, which `compression` may compress. `inline_calls` serves calls without a task, `deadlines` ends
-them in time, and `peer_calls` serves calls between servers.
+the request and sends responses in the order of `send_queue`, and `call` runs the servicer's method. `limits`
+defines the limits for each peer, and `request_budget` and `budget` the memory that all share. A handler gets
+a `context`, a `request` and `messages`, which `compression` may compress. `inline_calls` serves calls without
+a task, `deadlines` ends them in time, and `peer_calls` serves calls between servers.
 """
 
 from .call import AdmissionPendingException, inline, raw_requests

@@ -39,6 +39,7 @@ from .deadlines import DeadlineScheduler
 from .errors import ErrorStatus
 from .inline_calls import InlineUnaryCall
 from .limits import Http2FloodDetector, RpcLimits
+from .send_queue import SendQueue
 from .stream import Http2ServerStream
 from .timeouts import ConnectionTimeouts, TimeoutKind
 
@@ -137,7 +138,7 @@ class GrpcServerConnection:
         # With more unsent bytes than this, the client is not reading its responses, so stop reading its
         # requests.
         self._max_unsent = 2 * limits.write_buffer
-        self._waiting_for_room = trio.lowlevel.ParkingLot()
+        self.send_queue = SendQueue(self.flow, transport, limits.write_buffer, limits_unsent=True)
         self._read_scope = trio.CancelScope()
         self._calls: trio.Nursery | None = None
         self._timeouts = ConnectionTimeouts(limits)
@@ -324,24 +325,6 @@ class GrpcServerConnection:
 
     # Writing.
 
-    async def wait_for_room(self) -> None:
-        """Wait in FIFO order for room to send. The caller must check `flow.send_room` again afterwards."""
-        self._writer.when_sent(self._on_sent)
-        await self._waiting_for_room.park()
-
-    def pass_room_on(self) -> None:
-        """Wake the first waiting task if there is room. A sending task must call this if it does not fill the
-        available buffer space."""
-        if self._waiting_for_room and self.flow.send_room() > 0:
-            self._waiting_for_room.unpark()
-
-    def _on_sent(self) -> None:
-        # Wait until the buffer is half empty. Filling every small gap would produce ever smaller frames.
-        if self._writer.queued <= self.limits.write_buffer // 2:
-            self.pass_room_on()
-        if self._waiting_for_room:
-            self._writer.when_sent(self._on_sent)
-
     def header_prefix(self) -> bytes:
         """Return the HPACK table size update that must precede the next header block, or b"" if
         none is due."""
@@ -366,6 +349,7 @@ class GrpcServerConnection:
             self.budget.enqueue(stream)
         self.limits = replace(self.limits, write_buffer=default.write_buffer)
         self._max_unsent = 2 * default.write_buffer
+        self.send_queue.use_whole_buffer(default.write_buffer)
         self.flow.max_partial_bytes = default.max_partial_bytes
         self._internal = True
         self._over_limit = None
@@ -637,7 +621,7 @@ class GrpcServerConnection:
     def call_ended(self, stream: Http2ServerStream) -> None:
         """Remove the stream of a call that has ended."""
         del self._streams[stream.id]
-        self.pass_room_on()
+        self.send_queue.pass_on()
         if not self._streams:
             self._timeouts.idle_since = trio.current_time()
             if self._accepted_stream != http2.MAX_STREAM_ID:
@@ -720,7 +704,7 @@ class GrpcServerConnection:
                 raise Http2ConnectionFailure(
                     Http2ErrorCode.FLOW_CONTROL_ERROR, "the connection's window overflows"
                 )
-            self.pass_room_on()
+            self.send_queue.pass_on()
             return
         self._check_not_idle(stream_id, "WINDOW_UPDATE")
         if not increment:

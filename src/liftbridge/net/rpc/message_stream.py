@@ -22,6 +22,7 @@ from liftbridge.protocol.reasons import Reason
 
 from .compression import MessageCompressor
 from .errors import RpcFailedError, rpc_error
+from .send_queue import QueuedResponse, SendQueue
 
 _HEAD_BYTES = 32  # the prefix of a message, and the header of a zstd frame
 
@@ -30,17 +31,16 @@ class StreamCarrier(Protocol):
     """What a stream needs of its connection. `connection.py` documents the members."""
 
     read_cycle: ReadCycle
+    send_queue: SendQueue
 
     @property
     def last_received(self) -> float: ...
-    async def wait_for_room(self) -> None: ...
-    def pass_room_on(self) -> None: ...
 
 
 class Http2MessageStream(Http2MessageStreamBase):
     """One end of an HTTP/2 stream. What does not wait is in the base class (`native/wire/stream.pxi`)."""
 
-    __slots__ = ("_arrived", "_window_changed", "connection", "was_delayed")
+    __slots__ = ("_arrived", "_queued", "_window_changed", "connection", "was_delayed")
 
     compressor: MessageCompressor | None
     request_codec: MessageCodec | None
@@ -50,6 +50,7 @@ class Http2MessageStream(Http2MessageStreamBase):
         self.was_delayed = False  # whether the handler has had to wait for the server's budget
         self._arrived: trio.Event | None = None
         self._window_changed: trio.Event | None = None
+        self._queued: QueuedResponse | None = None  # the latest one
 
     # Receiving: called by the reader of the connection.
 
@@ -216,12 +217,17 @@ class Http2MessageStream(Http2MessageStreamBase):
         rest = memoryview(data)
         if self.compressor is not None and not self.mid_message:
             rest = memoryview(compress_messages(self.compressor.codec, rest) or rest)
+        queued = self._place_in_queue(len(rest))
         while rest:
-            await self._wait_for_room()
-            rest = rest[self._write(rest, is_complete=is_complete) :]
+            await self._wait_for_room(queued, len(rest))
+            rest = rest[self._write(queued, rest, is_complete=is_complete) :]
         await trio.lowlevel.checkpoint()
 
-    def _write(self, data: memoryview, *, is_complete: bool) -> int:
+    def _place_in_queue(self, size: int) -> QueuedResponse:
+        self._queued = self.connection.send_queue.place(size, self._queued)
+        return self._queued
+
+    def _write(self, queued: QueuedResponse, data: memoryview, *, is_complete: bool) -> int:
         """Write as much as both windows and the send buffer allow, and return the number of bytes."""
         flow = self.flow
         count = min(len(data), STREAM_CHUNK, self.send_window, flow.send_room())
@@ -236,26 +242,30 @@ class Http2MessageStream(Http2MessageStreamBase):
                 flow.write(self.response_headers())
             self.write_data(data[:count])
         flow.count_sent(count, is_whole)
-        self.connection.pass_room_on()
+        self.connection.send_queue.on_written(queued, count)
         return count
 
-    async def _wait_for_room(self) -> None:
-        """Wait until both windows and the send buffer have room."""
-        connection = self.connection
+    async def _wait_for_room(self, queued: QueuedResponse, rest: int) -> None:
+        """Wait until both windows and the send buffer have room for some of the `rest` of a response."""
+        queue = self.connection.send_queue
+        has_turn = False
         while True:
             if self.finished:
+                queue.pass_on()
                 # The client reset the stream just before the handler resumed. This checkpoint delivers the
                 # pending cancellation.
                 await trio.lowlevel.checkpoint()
                 raise trio.ClosedResourceError("the call has ended")
             if self.send_window <= 0:
-                connection.pass_room_on()
+                queue.pass_on()
+                has_turn = False
                 self._window_changed = trio.Event()
                 try:
                     await self._window_changed.wait()
                 finally:
                     self._window_changed = None
                 continue
-            if self.flow.send_room() > 0:
+            if self.flow.send_room() > 0 and (has_turn or not queue.waiting):
                 return
-            await connection.wait_for_room()
+            await queue.wait_for_turn(queued, rest)
+            has_turn = True

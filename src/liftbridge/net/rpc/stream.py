@@ -122,10 +122,11 @@ class Http2ServerStream(Http2MessageStream):
         """Send and release a result of `hold`."""
         with response:
             assert not self.mid_message, "one task at a time sends, and none after it was cancelled"
+            queued = self._place_in_queue(response.size)
             position = 0
             while position < response.size:
-                await self._wait_for_room()
-                position += self._write((await response.load())[position:], is_complete=True)
+                await self._wait_for_room(queued, response.size - position)
+                position += self._write(queued, (await response.load())[position:], is_complete=True)
         # Yield, because a handler that always has more to send would otherwise starve other tasks.
         await trio.lowlevel.checkpoint()
 
