@@ -16,8 +16,9 @@ from virtual_cluster.calls import (
     send_until_acked,
     subscription,
 )
+from virtual_cluster.consume_member import Member, wait_source
 from virtual_cluster.disk import LOGS
-from virtual_cluster.group_log import is_read_as_follower, replica_of
+from virtual_cluster.group_log import is_read_as_follower
 from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import STREAM, wait_healthy, within
@@ -29,44 +30,6 @@ from liftbridge.protocol.names import GROUP_CURSORS
 from liftbridge.protocol.reasons import Reason
 
 CONTROLLER, LEADER, FOLLOWER = "s1", "s2", "s3"
-
-
-class Member:
-    """One call, which commits each response at once. Its records begin when `may_start` is set."""
-
-    def __init__(self, cluster, server=FOLLOWER, group="g", *, waits=False, **settings):
-        self.server = server
-        self.records, self.gaps, self.end = [], [], None
-        self.partitions = set()
-        self.may_start = trio.Event()
-        if not waits:
-            self.may_start.set()
-        cluster.tasks.start_soon(
-            self._run, {"groupId": group, "consumerId": "c", "streams": [STREAM]} | settings
-        )
-
-    @property
-    def offsets(self):
-        return [record.offset for record in self.records]
-
-    async def _run(self, settings):
-        try:
-            async with raw_rpc.open_call(self.server, "Consume", open=settings) as call:
-                while True:
-                    response = await call.receive()
-                    self.records += response.records
-                    if response.kind == ConsumeResponse.GAP:
-                        self.gaps.append((response.gapFirst, response.gapNext))
-                    elif response.kind in (ConsumeResponse.ASSIGNED, ConsumeResponse.REVOKED):
-                        self.partitions ^= {response.partition}
-                        await self.may_start.wait()
-                    await call.send(commit=response.id)
-        except CallEndedError as error:
-            world.log(f"its call ends with {error!r}", "member")
-            self.end = error
-
-    async def expect(self, offsets):
-        await poll_for(list(offsets), lambda: self.offsets)
 
 
 @asynccontextmanager
@@ -90,19 +53,8 @@ async def publish(count, size=100, server=LEADER, **fields):
         await send(server, b"x" * size, **fields)
 
 
-async def wait_source(cluster, source):
-    """Wait until `source` is the only replica with a reader."""
-
-    def sources():
-        return [
-            name for name in servers.running(cluster) if getattr(replica_of(cluster, name), "subscribers", 0)
-        ]
-
-    await poll_for([source], sources)
-
-
 async def member_at_follower(cluster, **settings):
-    member = Member(cluster, **settings)
+    member = Member(cluster, FOLLOWER, **settings)
     await member.expect(range(5))
     await wait_source(cluster, FOLLOWER)
     return member
@@ -111,7 +63,7 @@ async def member_at_follower(cluster, **settings):
 async def waiting_member(cluster, client, position):
     """Return a member that has a stored position and its assignment, and has yet to read."""
     await client.set_cursor(GROUP_CURSORS + "g", STREAM, 0, position)
-    member = Member(cluster, waits=True)
+    member = Member(cluster, FOLLOWER, waits=True)
     await poll(lambda: member.partitions)
     return member
 
@@ -198,7 +150,12 @@ async def test_member_turns_to_the_leader_and_returns(cluster, fault):
             await send_until_acked(LEADER, b"x")
             await trio.sleep(0.2)
 
-    async with replicated_stream(cluster):
+    def cut_from_controller():
+        cluster.network.cut(FOLLOWER, CONTROLLER)
+        cluster.network.cut(LEADER, "s4")  # so that no server has more links than the controller
+
+    settings = {"size": 4, "replication_factor": 3, "replicas": [LEADER, FOLLOWER, CONTROLLER]}
+    async with replicated_stream(cluster, **settings if fault == "no-controller" else {}):
         member = await member_at_follower(cluster)
         disk = cluster.disks[FOLLOWER]
         async with trio.open_nursery() as tasks:
@@ -208,7 +165,7 @@ async def test_member_turns_to_the_leader_and_returns(cluster, fault):
                 "full-disk": disk.fill,
                 "hung-logs": lambda: disk.hang(only=LOGS),
                 "no-leader": lambda: cluster.network.cut(FOLLOWER, LEADER),
-                "no-controller": lambda: cluster.network.cut(FOLLOWER, CONTROLLER),
+                "no-controller": cut_from_controller,
             }[fault]()
             await poll(lambda: not is_read_as_follower(cluster, FOLLOWER))
             ack = await send_until_acked(LEADER, b"during")
@@ -236,7 +193,7 @@ async def damage_on_follower(cluster):
 async def test_member_turns_to_the_leader_while_its_follower_cannot_finish_a_repair(cluster):
     async with replicated_stream(cluster):
         await damage_on_follower(cluster)
-        member = Member(cluster, waits=True)
+        member = Member(cluster, FOLLOWER, waits=True)
         await poll(lambda: member.partitions)
         cluster.disks[FOLLOWER].hang(only=LOGS)
         member.may_start.set()
@@ -249,7 +206,7 @@ async def test_member_turns_to_the_leader_while_its_follower_cannot_finish_a_rep
 async def test_member_gets_what_is_damaged_on_its_follower(cluster):
     async with replicated_stream(cluster):
         await damage_on_follower(cluster)
-        member = Member(cluster)
+        member = Member(cluster, FOLLOWER)
         await member.expect(range(10))
         assert member.records[5].value == b"damaged value"
         await poll(lambda: servers.files_with(cluster, FOLLOWER, b"damaged value"))
@@ -273,7 +230,7 @@ async def test_member_gets_no_uncommitted_message_of_its_follower(cluster):
         await wait_healthy(cluster)
         records = member.records
         if member.end is not None:
-            records = Member(cluster).records
+            records = Member(cluster, FOLLOWER).records
         await poll(lambda: records and records[-1].value == b"committed")
         assert b"never committed" not in [record.value for record in member.records + records]
 
@@ -384,7 +341,7 @@ async def test_member_outlasts_a_restore_of_its_stream(cluster):
         definition = (await rpc(CONTROLLER, "ExportStream", stream=STREAM)).definition
         await client.delete_stream(STREAM)
         await rpc(CONTROLLER, "BeginRestore", definition=definition, restore_id=bytes(16))
-        restored = Member(cluster, group="new")
+        restored = Member(cluster, FOLLOWER, group="new")
         await trio.sleep(10)
         assert (member.end, restored.end) == (None, None)
         await client.set_readonly(STREAM, readonly=False)
@@ -409,7 +366,7 @@ async def test_member_prevents_an_automatic_pause(cluster, when):
     """The stream gets its setting before or after the member joins."""
     settings = {"auto_pause_time": timedelta(seconds=3), "auto_pause_disable_if_subscribers": True}
     async with replicated_stream(cluster, **settings if when == "before" else {}) as client:
-        member = Member(cluster)
+        member = Member(cluster, FOLLOWER)
         await member.expect(range(5))
         if when == "after":
             await client.cluster.edit_stream(STREAM, **settings)
@@ -456,7 +413,7 @@ async def test_member_hands_a_partition_to_one_that_is_not_cooperative(cluster):
 async def test_new_member_reads_from_the_leader_beside_one_that_is_not_cooperative(cluster):
     async with replicated_stream(cluster, partitions=2) as client:
         await rpc(CONTROLLER, "JoinConsumerGroup", streams=[STREAM], **OTHER)
-        member = Member(cluster)
+        member = Member(cluster, FOLLOWER)
 
         async def sources():
             return {each.broker for each in (await client.cluster.readers(STREAM)).subscriptions}
@@ -473,7 +430,7 @@ async def test_new_member_reads_from_the_leader_beside_one_that_is_not_cooperati
 @scenario
 async def test_report_that_ends_at_a_delivered_record_is_no_loss(cluster):
     async with replicated_stream(cluster) as client:
-        member = Member(cluster, keys=[b"wanted"])
+        member = Member(cluster, FOLLOWER, keys=[b"wanted"])
         await wait_source(cluster, FOLLOWER)
         for _ in range(3):
             for key in (b"other", b"wanted"):

@@ -78,6 +78,7 @@ class FeatureLevel(IntEnum):
     IMPAIRED_TRANSFER = 10  # an impaired broker transfers its leaderships, so its registration moves none
     ORDERED_RESTORE = 10  # a leader stores the overlapping requests of a restore in their order
     SHIFT = 10  # recovery completes a shift whose progress is in a note (`log/segment_shift.py`)
+    ZONE_READS = 10  # a follower serves the readers of the other servers in its zone
 
     # The level of this version.
     CURRENT = 10

@@ -140,9 +140,7 @@ class ApiServicer(api_grpc.APIServicer):
     # -- subscribing -----------------------------------------------------------------------------------
 
     async def Subscribe(self, input_message: api_pb2.SubscribeRequest, request: RpcRequest) -> None:
-        where = input_message.stream, input_message.partition
-        local = partial(self._subscriptions.read, input_message, request)
-        await self.forwarder.subscription(request, input_message, local, where)
+        await self._subscriptions.subscribe(input_message, request)
 
     async def SubscribeBatches(self, input_message: api_pb2.SubscribeRequest, request: RpcRequest) -> None:
         await self.Subscribe(input_message, request)

@@ -256,7 +256,6 @@ class ApiService(BaseServerService):
             SubscriptionHandler(
                 services, self.tasks, lookup, self._subscriptions, self._groups.fences, forwarder
             ),
-            self._partitions.replicas,
             forwarder,
         )
         self._consume = ConsumeHandler(services, self.tasks, self._groups, cursors, local)

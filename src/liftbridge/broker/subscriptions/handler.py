@@ -17,7 +17,8 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.forwarding.callers import metadata_value
+from liftbridge.broker.forwarding.callers import FORWARDED, metadata_value
+from liftbridge.broker.forwarding.errors import CutOffError, WrongServerError
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.forwarding.relay import ResponseRelay
 from liftbridge.broker.partitions.reading.availability import confirm_leader, unavailable_error
@@ -36,6 +37,7 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.stream_info.lookup import PartitionLookup
+from liftbridge.broker.subscriptions.follower_reads import MEMBER_HEADER, FollowerReads
 from liftbridge.broker.subscriptions.group_fencing import GroupSubscriptionFencer, learn_epoch
 from liftbridge.broker.subscriptions.heartbeats import SubscriptionHeartbeats
 from liftbridge.broker.subscriptions.registry import SubscriptionRegistry
@@ -51,7 +53,7 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.protocol.names import GAPS_HEADER
+from liftbridge.protocol.names import GAPS_HEADER, UNREACHABLE
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.record_batches import SUBSCRIBE_BATCHES, max_batch_bytes
 
@@ -86,12 +88,38 @@ class SubscriptionHandler:
         self._pausing = services[PartitionService].pausing
         self._erasures = services[PartitionService].erasure_guard
         self._quotas = services[QuotaService]
+        self.followers = FollowerReads(services[ClusterService].cluster, self._replicas)
         self._tasks = tasks
         self._lookup = lookup
         self._registry = registry
         self._fences = fences
         self._forwarder = forwarder
         self._frame_cache = EncodedMessageCache(services.config.streams.read_cache_max_bytes)
+
+    async def subscribe(self, message: api_pb2.SubscribeRequest, request: RpcRequest) -> None:
+        """Serve a client's subscription here, or relay it from a nearer follower or from the leader."""
+        is_first_refusal = True
+
+        async def local() -> None:
+            nonlocal is_first_refusal
+            try:
+                await self.read(message, request)
+            except WrongServerError as refusal:
+                if is_first_refusal and not isinstance(refusal, CutOffError):
+                    refusal.server = self._follower_for(message, request.context) or refusal.server
+                is_first_refusal = False  # the leader gets all further attempts
+                raise
+
+        await self._forwarder.subscription(request, message, local, (message.stream, message.partition))
+
+    def _follower_for(self, message: api_pb2.SubscribeRequest, context: CallContext) -> str | None:
+        """Return the follower on another server to which a subscription is relayed, if any."""
+        is_routed = any(metadata_value(context, name) is not None for name in (FORWARDED, UNREACHABLE))
+        stream = self._controller.state.streams.get(message.stream)
+        if not message.readISRReplica or message.consumer.groupId or is_routed or stream is None:
+            return None
+        candidates = self.followers.candidates(stream.partitions[message.partition])
+        return next((broker for broker in candidates if broker != self._controller.broker), None)
 
     async def read(
         self,
@@ -110,6 +138,10 @@ class SubscriptionHandler:
             await learn_epoch(self._controller, consumer.groupId, consumer.groupEpoch)
         await self._lookup.learn(message.stream, message.partition)
         partition = self._lookup.replica(message.stream, message.partition)
+        is_remote_member = reader is None and _is_for_member(request.context)
+        if is_remote_member and not await self.followers.prepare(partition, message.startOffset):
+            raise rpc_error(Reason.UNAVAILABLE, f"{partition} has to be read from its leader now")
+        is_consume = reader is not None or is_remote_member
         reads_paused = message.keepPaused and partition.metadata.paused
         async with self._replicas.runner.reading_paused(partition) if reads_paused else nullcontext():
             if message.resume and not reads_paused:
@@ -123,11 +155,11 @@ class SubscriptionHandler:
                     raise unavailable_error(partition)
                 async for frames in refuse_paused(partition):
                     await request.send(frames)
-            self._check_reader(partition, message, is_consume=reader is not None)
+            self._check_reader(partition, message, is_consume=is_consume)
             epoch = partition.metadata.leader_epoch
             report_gaps = reader is not None or metadata_value(request.context, GAPS_HEADER) is not None
             subscription = await _resolve_range(partition, message, report_gaps=report_gaps)
-            if reader is not None and message.readISRReplica:
+            if is_consume and message.readISRReplica:
                 subscription = replace(subscription, followed_epoch=epoch)
             with self._registry.listed(partition, subscription, message, context or request.context):
                 if reader is None:
@@ -216,6 +248,9 @@ class SubscriptionHandler:
         responses = deliver(partition, subscription, delivery, values)
         if throttle is not None:
             responses = throttle.paced(responses)
+        if outlet is None and subscription.followed_epoch is not None:
+            # The member's server cannot know what this one has missed.
+            responses = self.followers.checked(responses)
         if message.consumer.groupId:
             responses = self._fences.hold(partition, message.consumer, responses)
         return responses
@@ -227,6 +262,11 @@ class SubscriptionHandler:
             if error.code is not Reason.RESOURCE_EXHAUSTED:
                 raise
             raise rpc_error(Reason.INTERNAL, error.text) from error  # older clients would see a normal end
+
+
+def _is_for_member(context: CallContext) -> bool:
+    """Return whether another server has made a subscription in order to read from a follower for a member."""
+    return all(metadata_value(context, name) is not None for name in (FORWARDED, MEMBER_HEADER))
 
 
 async def _resolve_range(

@@ -7,7 +7,7 @@ assignments do not change.
 A message reaches the client like this:
 
 1. For each granted partition, `ConsumeCall._read` runs a `PartitionFeed` (`feed.py`), which subscribes
-   through `SubscriptionHandler.read` (`subscriptions/handler.py`), here or on the partition's leader.
+   through `SubscriptionHandler.read` (`subscriptions/handler.py`), here, in this zone or on the leader.
 2. The feed gets a backlog in `read_local` or `read_remote`. Once it has caught up, each commit of a local
    partition (`native/replication/delivery.pxi`) calls its `send_at_once` (`native/replication/consume.pxi`).
 3. The feed adds the records to the call's `ResponseQueue` (`responses.py`), which sends a numbered response.

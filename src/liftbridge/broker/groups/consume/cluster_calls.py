@@ -20,12 +20,12 @@ from google.protobuf.message import Message
 from liftbridge.broker.cursors.batches import FETCH, SET, CursorBatchRouter, Results
 from liftbridge.broker.cursors.handler import CursorHandler
 from liftbridge.broker.forwarding.callers import USER_AGENT
+from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.groups.heartbeats import GroupHeartbeatHandler
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.replica.partition import PartitionReplica
-from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.broker.subscriptions.follower_reads import MEMBER_HEADER
 from liftbridge.broker.subscriptions.handler import MemberReader, SubscriptionHandler
 from liftbridge.net.rpc import (
     CallContext,
@@ -55,7 +55,6 @@ class LocalHandlers(NamedTuple):
     heartbeats: GroupHeartbeatHandler
     cursors: CursorHandler
     subscriptions: SubscriptionHandler
-    replicas: ReplicaManager
     forwarder: RpcForwarder
 
 
@@ -73,15 +72,11 @@ class ClusterCalls:
         self.controller = controller
         self.request = request
         self.member = member
+        self.followers = local.subscriptions.followers
         self._local = local
         self._cursors = cursors
         self._unfetched: dict[OwnedPartition, None] = {}
         self._fetching = CoalescedCall(self._fetch_positions)
-
-    def follower(self, stream: str, partition_id: int) -> PartitionReplica | None:
-        """Return this server's replica of a partition, unless it is the leader."""
-        partition = self._local.replicas.partition(stream, partition_id)
-        return None if partition is None or partition.is_named_leader else partition
 
     async def heartbeat(
         self, message: api_pb2.FetchConsumerGroupAssignmentsRequest
@@ -158,22 +153,29 @@ class ClusterCalls:
         await self._unary(context, message, local, api_pb2.SetCursorResponse)
         return cursor.offset
 
-    async def subscribe(self, message: api_pb2.SubscribeRequest, reader: MemberReader) -> None:
-        """Make one attempt to read a partition from its leader, which may be this server."""
-        context = self._context("SubscribeBatches", math.inf, (GAPS_HEADER, "1"))
-        local = partial(self._local.subscriptions.read, message, self.request, reader, context)
-        with _as_rpc_errors():
-            await self._local.forwarder.own_subscription(
-                self.request, context, message, local, reader.read_remote
-            )
+    async def subscribe(
+        self, message: api_pb2.SubscribeRequest, reader: MemberReader, follower: str | None = None
+    ) -> None:
+        """Make one attempt to read a partition from a follower, or else from its leader.
 
-    async def subscribe_to_follower(self, message: api_pb2.SubscribeRequest, reader: MemberReader) -> None:
-        """Make one attempt to read a partition from this server's follower."""
-        message.readISRReplica = True
+        Either may be on this server.
+        """
+        message.readISRReplica = follower is not None
+        headers = [(GAPS_HEADER, "1"), *([(MEMBER_HEADER, "1")] if follower else [])]
+        context = self._context("SubscribeBatches", math.inf, *headers)
+
+        async def local() -> None:
+            if follower and follower != self.controller.broker:
+                raise WrongServerError(follower, Reason.UNAVAILABLE, f"{follower} has a nearer replica")
+            await self._local.subscriptions.read(message, self.request, reader, context)
+
         with _as_rpc_errors():
-            await self._local.subscriptions.read(
-                message, self.request, reader, self._context("SubscribeBatches", math.inf)
-            )
+            if follower == self.controller.broker:
+                await local()
+            else:
+                await self._local.forwarder.own_subscription(
+                    self.request, context, message, local, reader.read_remote
+                )
 
     async def _unary(
         self,

@@ -1,7 +1,7 @@
-"""Reads one partition for a `Consume` call, from this server's replica or from its leader.
+"""Reads one partition for a `Consume` call, from this server's replica, one in its zone, or the leader.
 
-A follower serves the member only while `serves_member` holds. Otherwise, and after any failure of the
-follower, the leader does, until a poll finds that the follower can take over again.
+A follower serves the member only while `serves_member` holds (`subscriptions/follower_reads.py`). Otherwise,
+and after any failure of the follower, the leader does, until a poll finds that a follower can take over.
 
 Invariants:
 - A new subscription continues after the last record that was sent, so the client notices no leader change.
@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 
 import trio
 
@@ -23,10 +24,9 @@ from liftbridge.broker.forwarding.errors import CutOffError, WrongServerError
 from liftbridge.broker.forwarding.relay import ResponseRelay
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, is_temporary
 from liftbridge.broker.groups.consume.responses import ResponseQueue, header_of
-from liftbridge.broker.partitions.reading.availability import serves_member
-from liftbridge.broker.partitions.reading.subscriptions import FOLLOWER_TIMEOUT
 from liftbridge.broker.periodic import next_check
-from liftbridge.core.metadata.model import StreamRecord, is_unfinished
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord, is_unfinished
+from liftbridge.core.metadata.read_sources import nearer_replicas
 from liftbridge.core.metadata.validation import shown
 from liftbridge.native._replication import BatchCutter, PartitionFeedBase
 from liftbridge.net.rpc import EncodedGrpcMessages, Metadata, RpcFailedError, StatusCode, rpc_error
@@ -45,9 +45,8 @@ from liftbridge.util.backoff import ExponentialBackoff
 _OVERLAP_DELAY = 0.5  # see `Member.may_overlap`
 _READONLY_POLL_INTERVAL = 5.0
 _FOLLOWER_POLL_INTERVAL = 1.0
+_PLACEMENT_POLL_INTERVAL = 10.0  # while no replica is nearer, which only a move or an election changes
 _RESTORE_POLL_INTERVAL = 1.0
-# A follower's metadata may be this old when it reads a backlog. A purge waits longer for a silent server.
-_MAX_METADATA_AGE = 0.5
 _FAILURES_BEFORE_WARNING = 20  # about 15 s of retries, which is longer than a failover
 
 logger = logging.getLogger("liftbridge.groups")
@@ -85,6 +84,9 @@ class PartitionFeed(PartitionFeedBase):
         self._reader_state = ""
         self._follows = False
         self._removals_at_start: object = None
+        self._avoids_followers_until = -math.inf
+        # A follower that accepts the member and then fails interrupts the reading from the leader each time.
+        self._follower_backoff = ExponentialBackoff(_FOLLOWER_POLL_INTERVAL / 2, _PLACEMENT_POLL_INTERVAL)
         self._failures = 0
         self._failed_after = FROM_OLDEST  # `_last` at the time of the last failure
         self._backoff = ExponentialBackoff(0.02, 1.0)
@@ -197,45 +199,73 @@ class PartitionFeed(PartitionFeedBase):
 
     async def _subscribe(self) -> None:
         """Read the partition. Before the announcement, this only ends the earlier owner's subscription."""
+        follower = await self._find_follower()
         while True:
-            self._follows = self._follower_serves() and await self._refresh_metadata()
-            if self._follows:
-                with suppress(RpcFailedError):  # the leader serves the member, or has the definite error
-                    await self._cluster.subscribe_to_follower(self._request(), self)
+            began_after = self._last
+            try:
+                if (nearer := await self._read_until_nearer(follower)) is None:
                     return
-                self._follows = False
-            async with trio.open_nursery() as tasks:
-                if self._cluster.follower(*self._owned.key) is not None:
-                    tasks.start_soon(self._await_follower, tasks.cancel_scope)
-                failure = None
-                try:
-                    await self._cluster.subscribe(self._request(), self)
-                except RpcFailedError as error:
-                    failure = error  # raised below, since the nursery would wrap it in an ExceptionGroup
-                tasks.cancel_scope.cancel()
-                break
+            except RpcFailedError:
+                if follower is None:
+                    raise
+                nearer = None  # the leader serves the member, or has the definite error
+                if self._last != began_after:
+                    self._follower_backoff.reset()
+                self._avoids_followers_until = trio.current_time() + self._follower_backoff.next_delay()
+            follower = nearer
+
+    async def _read_until_nearer(self, follower: str | None) -> str | None:
+        """Read from a follower or else the leader. Return a nearer follower, or None if the reading ends."""
+        nearer = failure = None
+
+        async def await_nearer() -> None:
+            nonlocal nearer
+            nearer = await self._await_follower(follower)
+            tasks.cancel_scope.cancel()
+
+        self._follows = follower is not None
+        async with trio.open_nursery() as tasks:
+            if (follower or self._leader()) != self._cluster.controller.broker:
+                tasks.start_soon(await_nearer)
+            try:
+                await self._cluster.subscribe(self._request(), self, follower)
+            except RpcFailedError as error:
+                failure = error  # raised below, since the nursery would wrap it in an ExceptionGroup
+            nearer = None
+            tasks.cancel_scope.cancel()
         if failure is not None:
             raise failure
+        return nearer
 
-    def _follower_serves(self) -> bool:
+    def _partition(self) -> PartitionRecord | None:
+        stream = self._cluster.controller.state.stream_by_id(self._stream.stream_id)
+        return None if stream is None else stream.partitions[self._owned.partition]
+
+    def _leader(self) -> str:
+        return partition.leader if (partition := self._partition()) else ""
+
+    async def _find_follower(self, current: str | None = None) -> str | None:
+        """Return the nearest follower that can serve the member, if it is nearer than `current`."""
         if not self.is_announced or self._member.may_overlap:
-            return False  # only the leader can end the subscription of an earlier owner
-        follower = self._cluster.follower(*self._owned.key)
-        return follower is not None and serves_member(follower, max(self._last + 1, 0))
+            return None  # only the leader can end the subscription of an earlier owner
+        if trio.current_time() < self._avoids_followers_until:
+            return None
+        key = self._stream.stream_id, self._owned.partition
+        return await self._cluster.followers.find(key, max(self._last + 1, 0), current)
 
-    async def _refresh_metadata(self) -> bool:
-        """Return whether the follower has learned of all erasures, purges and skips so far."""
-        with trio.move_on_after(FOLLOWER_TIMEOUT):
-            await self._cluster.controller.wait_current()
-            return True
-        return False
-
-    async def _await_follower(self, relay: trio.CancelScope) -> None:
-        """Cancel the relay when this server's replica can serve the member."""
-        while not relay.cancel_called:
-            await trio.sleep_until(next_check(_FOLLOWER_POLL_INTERVAL))
-            if self._follower_serves() and await self._refresh_metadata():
-                relay.cancel()
+    async def _await_follower(self, current: str | None) -> str:
+        """Wait until a follower that is nearer than the current source can serve the member."""
+        controller = self._cluster.controller
+        while True:
+            partition = self._partition()
+            nearer = partition and nearer_replicas(
+                partition, controller.state.brokers, controller.broker, current
+            )
+            await trio.sleep_until(
+                next_check(_FOLLOWER_POLL_INTERVAL if nearer else _PLACEMENT_POLL_INTERVAL)
+            )
+            if (follower := await self._find_follower(current)) is not None:
+                return follower
 
     def _request(self) -> api_pb2.SubscribeRequest:
         self._removals_at_start = self._removals()
@@ -311,9 +341,9 @@ class PartitionFeed(PartitionFeedBase):
 
     async def _check_removals(self) -> None:
         """Raise UNAVAILABLE if records that were read ahead may have been erased, purged or skipped since."""
-        age = trio.current_time() - self._cluster.controller.refreshed_at
-        is_stale = self._follows and age > _MAX_METADATA_AGE
-        if (is_stale and not await self._refresh_metadata()) or self._removals() != self._removals_at_start:
+        if self._follows:
+            await self._cluster.followers.check_metadata()
+        if self._removals() != self._removals_at_start:
             raise rpc_error(Reason.UNAVAILABLE, "messages may have been removed, so they are read again")
 
     def _removals(self) -> object:
