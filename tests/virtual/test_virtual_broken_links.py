@@ -110,8 +110,9 @@ async def test_broken_link_pauses_acks_briefly_and_moves_no_leader(cluster, role
     began = world.now()
     async with publishing_through(leader, other):
         break_link(cluster, fault, leader, other)
-        await trio.sleep(25)  # followers report their leader after 15 s
+        await trio.sleep(MAX_PAUSE)
         assert await unreachable_pairs(other) == {frozenset((leader, other))}
+        await trio.sleep(10)  # followers report their leader after 15 s
         # A follower opens its link itself, so it does not matter whether it accepts connections.
         lost = set() if fault == "reset-from-first" else {other}
         assert await isr(leader) == set(replicas) - lost

@@ -42,7 +42,7 @@ last attempt to send it a message."""
 REACHABILITY_INTERVAL = 15.0
 """How often to test the advertised address of a server to which there is no outgoing link."""
 REACHABILITY_RETRY_DELAY = 1.0
-"""How often to retest an address that was unreachable."""
+"""How often to retest an address that was unreachable, or that of a server without any link."""
 LINK_WAIT_TIMEOUT = 1.0
 """How long a request to another server waits for a link to that server to open."""
 

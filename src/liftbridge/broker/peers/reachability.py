@@ -49,17 +49,15 @@ class ReachabilityCheck:
                 for server_id in others:
                     if self._links.reaches(server_id, self._address_book.advertised(server_id)):
                         self.failures.pop(server_id, None)
+                        self._tried.pop(server_id, None)  # so that the loss of this link is reported soon
                     elif self._is_due(server_id):
                         nursery.start_soon(self._try, server_id)
             with trio.move_on_after(link_limits.REACHABILITY_RETRY_DELAY):
                 await self._links.wait_changed()
 
     def _is_due(self, server_id: str) -> bool:
-        pause = (
-            link_limits.REACHABILITY_RETRY_DELAY
-            if server_id in self.failures
-            else link_limits.REACHABILITY_INTERVAL
-        )
+        is_in_doubt = server_id in self.failures or server_id not in self._links.servers
+        pause = link_limits.REACHABILITY_RETRY_DELAY if is_in_doubt else link_limits.REACHABILITY_INTERVAL
         return self._tried.get(server_id, -pause) + pause <= trio.current_time()
 
     async def _try(self, server_id: str) -> None:
