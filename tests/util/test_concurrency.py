@@ -59,6 +59,22 @@ def test_the_error_of_the_earliest_item_is_raised_as_itself_and_later_visits_end
     assert (started, finished) == ({0, 1, 2, 3, 4}, {0})
 
 
+def test_all_items_can_be_visited_in_spite_of_errors():
+    visited = []
+
+    async def visit(number):
+        await trio.sleep(10 - number)
+        visited.append(number)
+        raise ValueError(number)
+
+    async def main():
+        with pytest.raises(ValueError, match="0"):
+            await visit_all(visit, range(10), limit=3, keep_going=True)
+
+    in_virtual_time(main)
+    assert sorted(visited) == list(range(10))
+
+
 def test_an_interrupt_and_a_timeout_end_all_visits_at_once():
     async def interrupted(number):
         await trio.sleep(1 if number == 2 else 100)

@@ -13,7 +13,6 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import TypeVar
 
-import anyio
 import sniffio
 
 # A stream of 100 partitions takes one round, and one of 10,000 does not flood its servers with calls.
@@ -25,13 +24,19 @@ _Task = Callable[[], Coroutine[object, object, None]]
 
 
 async def visit_all(
-    visit: Callable[[_Item], Awaitable[_Result]], items: Iterable[_Item], limit: int = MAX_CONCURRENT_VISITS
+    visit: Callable[[_Item], Awaitable[_Result]],
+    items: Iterable[_Item],
+    limit: int = MAX_CONCURRENT_VISITS,
+    *,
+    keep_going: bool = False,
 ) -> list[_Result]:
     """Return `[await visit(item) for item in items]`, with up to `limit` visits running concurrently.
 
     When a visit fails, those of later items are cancelled or never started, and those of earlier items
-    finish. If all items must be visited in any case, `visit` should return its error instead.
+    finish. With `keep_going`, all items are visited before the error is raised.
     """
+    import anyio  # imported late, since the parsers of commands import this module
+
     listed = list(items)
     if len(listed) <= 1:
         return [await visit(item) for item in listed]
@@ -39,10 +44,12 @@ async def visit_all(
     running: dict[int, anyio.CancelScope] = {}
     results: dict[int, _Result] = {}
     errors: dict[int, BaseException] = {}
+    last = len(listed)  # no item after this one is to be visited
 
     async def work() -> None:
+        nonlocal last
         for index, item in waiting:
-            if errors:
+            if index > last:
                 return
             try:
                 with anyio.CancelScope() as running[index]:
@@ -51,8 +58,10 @@ async def visit_all(
                 # Ctrl-C waits for no other visit.
                 position = index if isinstance(error, Exception) else -1
                 errors[position] = error
+                if position < 0 or not keep_going:
+                    last = min(last, position)
                 for other, scope in running.items():
-                    if other > position:
+                    if other > last:
                         scope.cancel()
             finally:
                 del running[index]
