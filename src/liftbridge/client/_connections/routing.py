@@ -65,7 +65,9 @@ class NoLeaderError(UnavailableError):
 class RpcRouter:
     """The component that caches cluster metadata, chooses a server for each call and retries failures."""
 
-    def __init__(self, bootstrap: Sequence[str], pool: ConnectionPool, options: Options) -> None:
+    def __init__(
+        self, bootstrap: Sequence[str], pool: ConnectionPool, options: Options, known: Sequence[str] = ()
+    ) -> None:
         for address in bootstrap:
             split_address(address)
         if not bootstrap:
@@ -75,7 +77,7 @@ class RpcRouter:
         self._options = options
         self._brokers: Mapping[str, Broker] = {}
         self.streams = StreamMetadataCache(pool.tasks, options.metadata_interval, self.metadata)
-        self._addresses = AddressRotation(bootstrap)
+        self._addresses = AddressRotation([*known, *bootstrap])
         self._metadata_source: GrpcClientConnection | None = None  # where the latest metadata came from
         pool.on_failure = self._avoid
         self._takes_numbers = False
@@ -96,7 +98,9 @@ class RpcRouter:
         credentials = self._pool.credentials
         if credentials is not None:
             credentials = credentials.for_another_loop()
-        return open_router(self._addresses.ordered, self._pool.tls, credentials, self._options)
+        return open_router(
+            self._bootstrap, self._pool.tls, credentials, self._options, self._addresses.ordered
+        )
 
     @property
     def renews_token(self) -> bool:
@@ -435,14 +439,16 @@ async def open_router(
     tls: ssl.SSLContext | None,
     credentials: AuthTokenProvider | None,
     options: Options,
+    known: Sequence[str] = (),
 ) -> AsyncIterator[RpcRouter]:
     """Open a router whose connections close with the block. Another task may exit the block.
 
-    Raises ValueError for an address that is not of the form host:port.
+    `known` has the addresses that an earlier router would try, in their order. Unlike `addresses`, they may
+    be unreachable from here. Raises ValueError for an address that is not of the form host:port.
     """
     async with BackgroundTaskGroup() as tasks:
         pool = ConnectionPool(tasks, tls, options, credentials)
-        router = RpcRouter(addresses, pool, options)
+        router = RpcRouter(addresses, pool, options, known)
         try:
             yield router
         finally:
