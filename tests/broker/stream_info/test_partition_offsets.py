@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import trio
 from routers import Routers
 
-from liftbridge.broker.stream_info.offsets import RESUMES_AT_ONCE, PartitionOffsetLookup
+from liftbridge.broker.stream_info.offsets import PartitionOffsetLookup
 from liftbridge.proto import cluster_pb2
 
 
@@ -19,7 +19,7 @@ async def test_paused_partitions_are_resumed_together():
     async def resumed(name: str, number: int) -> None:
         nonlocal resuming
         resuming += 1
-        if resuming == RESUMES_AT_ONCE:
+        if resuming == 100:
             together.set()
         await together.wait()
 

@@ -11,9 +11,10 @@ Tests: tests/system/server/test_server_keys.py, tests/virtual/test_virtual_keyed
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 import trio
 
@@ -98,11 +99,6 @@ class StreamKeying:
         refusal = f"stream {stream.name!r} fails the check for keyed streams"
         left = set(range(len(stream.partitions))) if len(stream.partitions) > 1 else set()
 
-        async def resume_paused(numbers: Iterable[int]) -> None:
-            for number in numbers:
-                if state.partition(stream.name, number).paused:
-                    await self._pausing.resumed(stream.name, number)
-
         def question(numbers: list[int]) -> internal_pb2.KeyCheckQuestion:
             starts = [internal_pb2.KeyCheck(partition=each, offset=checked.get(each, 0)) for each in numbers]
             return internal_pb2.KeyCheckQuestion(
@@ -117,7 +113,7 @@ class StreamKeying:
                 question,
                 LEADER_TIMEOUT,
                 is_final=lambda numbers, answer: len(answer.partitions) == len(numbers),
-                prepare=resume_paused,
+                prepare=partial(self._pausing.resume_paused, stream.name),
             )
             if responses.pending:
                 text = f"the leader of partition {min(responses.pending)} does not answer"

@@ -2,8 +2,8 @@
 
 These states are part of the metadata, so they hold on every server and after restarts. `ReplicaManager`
 closes and opens the partitions when the operation is applied. This module creates the operations from the
-current metadata. If many publishers find a partition paused, only the first one resumes it. Each caller
-then waits until the partition can be used.
+current metadata. Callers that find partitions of one stream paused share one operation, because the
+controller needs a round trip for each. Each caller then waits until its partition can be used.
 
 Invariants:
 - Each operation names its partitions, so that applying it does not depend on the settings of the stream.
@@ -14,7 +14,9 @@ Tests: tests/system/server/test_server_pause.py, tests/system/server/test_server
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 
 import trio
 
@@ -24,6 +26,7 @@ from liftbridge.broker.partitions.auto_pause import is_idle
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replicas import ReplicaManager
+from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operations import (
     PauseStreamOperation,
@@ -34,6 +37,7 @@ from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.concurrency import visit_all
 
 # How long a pause request waits for partitions to release their resources. After that, the request returns
 # and the release continues in the background.
@@ -43,6 +47,22 @@ LEADER_READY_TIMEOUT = 5.0
 # How long to wait for the leader of a resumed partition. The controller may first spend up to 6 s comparing
 # the replicas' logs to choose one.
 ELECTION_TIMEOUT = 8.0
+
+
+@dataclass
+class _StillPaused:
+    """The partitions that an attempt to resume has left out. `lack` is set if there was room for none."""
+
+    partitions: frozenset[int] = frozenset()
+    lack: str = ""
+
+
+@dataclass
+class _Resumption:
+    """The callers that wait for partitions of one stream to be resumed."""
+
+    attempt: CoalescedCall[_StillPaused]
+    wanted: dict[object, int] = field(default_factory=dict)  # the partition of each caller
 
 
 class PartitionPauseManager:
@@ -60,6 +80,7 @@ class PartitionPauseManager:
         self._replicas = replicas
         self._readiness = readiness
         self._clock = clock
+        self._resumptions: dict[str, _Resumption] = {}
 
     async def pause(self, name: str, partition_ids: Sequence[int], *, resume_all: bool) -> None:
         """Pause partitions of a stream, or all if none is named.
@@ -178,18 +199,49 @@ class PartitionPauseManager:
                 return
             await partition.wait_if_starting_as_leader()
 
+    async def resume_paused(self, name: str, partition_ids: Iterable[int]) -> None:
+        """Call `resumed` for those of the partitions that are paused."""
+        paused = [each for each in partition_ids if self._controller.state.partition(name, each).paused]
+        await visit_all(partial(self.resumed, name), paused)
+
     async def _resume(self, name: str, partition_id: int) -> None:
+        if (resumption := self._resumptions.get(name)) is None:
+            resumption = _Resumption(CoalescedCall(partial(self._resume_wanted, name)))
+            self._resumptions[name] = resumption
+        resumption.wanted[caller := object()] = partition_id
+        try:
+            while partition_id in (left := await resumption.attempt.ask()).partitions:
+                if left.lack:
+                    text = f"stream {name!r} is not resumed: {left.lack}"
+                    raise MetadataError(Reason.RESOURCE_EXHAUSTED, text)
+        finally:
+            del resumption.wanted[caller]
+            if not resumption.wanted:
+                del self._resumptions[name]
+
+    async def _resume_wanted(self, name: str) -> _StillPaused:
+        """Resume as many of the partitions that callers wait for as there is room for."""
+        left = _StillPaused()
+
         def operation(state: ClusterState) -> ResumeStreamOperation | None:
+            nonlocal left
+            left = _StillPaused()
             stream = state.stream(name)
-            if not state.partition(name, partition_id).paused and not stream.resume_all:
+            # A caller whose partition does not exist finds that out afterwards.
+            callers = self._resumptions[name].wanted
+            wanted = sorted({each for each in callers.values() if 0 <= each < len(stream.partitions)})
+            if wanted and stream.resume_all:
+                chosen = [each.id for each in stream.partitions if each.paused]
+            elif wanted := [each for each in wanted if stream.partitions[each].paused]:
+                chosen = wanted[: max(1, self._replicas.room)]
+            else:
                 return None
-            chosen = tuple(each.id for each in stream.partitions if each.paused)
-            if not stream.resume_all:
-                chosen = (partition_id,)
             if lack := self._replicas.lack_of_room(len(chosen)):
-                raise MetadataError(
-                    Reason.RESOURCE_EXHAUSTED, f"stream {stream.name!r} is not resumed: {lack}"
-                )
-            return ResumeStreamOperation(name, stream.stream_id, chosen, self._clock())
+                left = _StillPaused(frozenset(wanted), lack)
+                return None
+            if not stream.resume_all:
+                left = _StillPaused(frozenset(wanted[len(chosen) :]))
+            return ResumeStreamOperation(name, stream.stream_id, tuple(chosen), self._clock())
 
         await self._controller.change(operation)
+        return left

@@ -138,11 +138,14 @@ class ReplicaManager:
         local = self._local.get(key[0])
         return None if local is None else local.partitions.get(key[1])
 
+    @property
+    def room(self) -> int:
+        """How many more active partitions this server can host."""
+        return self._config.streams.max_partitions - self._state.load(self._broker).partitions
+
     def lack_of_room(self, count: int) -> str:
         """Return why this server cannot host `count` more active partitions, or "" if it can."""
-        most = self._config.streams.max_partitions
-        room = most - self._state.load(self._broker).partitions
-        if count <= room:
+        if count <= (room := self.room):
             return ""
         return (
             f"this server has room for {room} more partitions, not for {count}; delete or pause streams, or "

@@ -48,10 +48,9 @@ class ProducerLookup:
             return []
         former = stream.partitions[: stream.earlier_counts[-1]]
         for partition in former:
-            if partition.paused:
-                await self._partitions.pausing.resumed(stream.name, partition.id)
-            elif not partition.leader:  # waiting would delay the call's other streams
+            if not (partition.leader or partition.paused):  # waiting would delay the call's other streams
                 raise _unknown(partition.id, "it has no leader")
+        await self._partitions.pausing.resume_paused(stream.name, range(len(former)))
         responses = await self._requests.ask_leaders(
             stream.name,
             range(len(former)),

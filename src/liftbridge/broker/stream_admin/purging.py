@@ -14,8 +14,9 @@ Tests: tests/system/server/test_server_stream_changes.py.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 
@@ -97,12 +98,6 @@ class StreamPurger:
     async def _plan(self, stream: StreamRecord, limits: _PurgeLimits) -> Sequence[internal_pb2.PurgePosition]:
         """Ask the leaders up to which offset each partition can be purged. Paused partitions are resumed."""
         state = self._controller.state
-
-        async def resume_paused(numbers: Iterable[int]) -> None:
-            for number in numbers:
-                if state.partition(stream.name, number).paused:
-                    await self._pausing.resumed(stream.name, number)
-
         responses = await self._requests.ask_leaders(
             stream.name,
             limits.by_partition,
@@ -116,7 +111,7 @@ class StreamPurger:
             ),
             LEADER_TIMEOUT,
             is_final=lambda numbers, answer: len(answer.partitions) == len(numbers),
-            prepare=resume_paused,
+            prepare=partial(self._pausing.resume_paused, stream.name),
         )
         if responses.pending:
             missing = min(responses.pending)

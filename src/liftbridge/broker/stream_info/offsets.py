@@ -24,10 +24,9 @@ from liftbridge.log import LogError
 from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.concurrency import visit_all
 
 FIND_TIME = PeerRequest("partitions.find-time", internal_pb2.OffsetQuery, internal_pb2.OffsetAnswer)
-# How many partitions are resumed concurrently, so that they share syncs of the metadata journal.
-RESUMES_AT_ONCE = 64
 
 
 @dataclass(frozen=True)
@@ -78,17 +77,13 @@ class PartitionOffsetLookup:
         names = {stream for stream, _ in places}
         ranges = await self.bounds(names)
         paused = [where for where in places if where not in ranges and self._state.partition(*where).paused]
-        limiter = trio.CapacityLimiter(RESUMES_AT_ONCE)
 
-        async def resume(name: str, number: int) -> None:
-            async with limiter:
-                # If the partition cannot be resumed, its offsets stay unknown.
-                with suppress(MetadataError):
-                    await self._pausing.resumed(name, number)
+        async def resume(where: StreamPartition) -> None:
+            # If the partition cannot be resumed, its offsets stay unknown.
+            with suppress(MetadataError):
+                await self._pausing.resumed(*where)
 
-        async with trio.open_nursery() as nursery:
-            for where in paused:
-                nursery.start_soon(resume, *where)
+        await visit_all(resume, paused)
         return await self.bounds(names) if paused else ranges
 
     def local_high_watermark(self, where: StreamPartition) -> int | None:
