@@ -66,7 +66,7 @@ def applied(controller):
 async def wait_idle(controller):
     """Let everything happen that is due, an operation under way included."""
     await trio.testing.wait_all_tasks_blocked()
-    async with controller._lock:
+    async with controller._turns.turn():
         pass
     await trio.testing.wait_all_tasks_blocked()
 
@@ -107,7 +107,7 @@ async def test_request_during_other_operations_renews_the_membership(controller,
     """The request arrives after the timeout, while the removal waits for other operations."""
     epoch = (await groups.join("g", "c1", ["a"])).epoch
     seen = applied(controller)
-    async with controller._lock:
+    async with controller._turns.turn():
         mock_clock.jump(10)
         await trio.testing.wait_all_tasks_blocked()
         groups.assignments("g", "c1", epoch)
@@ -272,7 +272,7 @@ async def test_waiting_joins_are_limited(controller, groups, monkeypatch):
             codes.append(error.code)
 
     async with trio.open_nursery() as nursery:
-        async with controller._lock:
+        async with controller._turns.turn():
             for number in range(10):
                 nursery.start_soon(join, f"c{number}")
             await trio.testing.wait_all_tasks_blocked()

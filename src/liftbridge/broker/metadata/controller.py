@@ -1,6 +1,6 @@
 """Changes the metadata of the cluster. All changes go through this module.
 
-The Raft leader is the controller of the cluster. It checks one operation at a time against the metadata,
+The Raft leader is the controller of the cluster. It checks each operation in its turn (`turns.py`),
 commits it through Raft (`raft_node.py`) and applies it (`state_machine.py`). The other brokers apply the same
 operations a moment later. A client can send its request to any broker. That broker first catches up with all
 committed operations, then builds the operation from its own copy of the metadata and forwards it to the
@@ -52,6 +52,7 @@ from liftbridge.broker.metadata.state_machine import (
     MetadataStateMachine,
     Subscriber,
 )
+from liftbridge.broker.metadata.turns import OperationTurns
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import PeerRequest, Question
 from liftbridge.core.metadata import operations
@@ -113,7 +114,7 @@ class MetadataController:
         self._client = ControllerClient(consensus, links)
         self.guarantees_of = config.guarantees_of
         self.catalog = StreamCatalog(config, self.state, broker, self.change, self.refresh)
-        self._lock = trio.Lock()
+        self._turns = OperationTurns()
         self._shared_refresh = CoalescedCall(self.refresh)
         self.refreshed_at = -math.inf  # `state` has all operations that were committed before this time
 
@@ -199,7 +200,7 @@ class MetadataController:
         is INTERNAL when there is no controller or the operation could not be stored. The reason
         NO_CONTROLLER means that the operation was not committed, and will not be.
         """
-        outcome = await self.change(lambda _: operation)
+        outcome = await self._change(lambda _: operation, CONTROLLER_TIMEOUT, operation)
         assert outcome is not None
         return outcome
 
@@ -217,7 +218,13 @@ class MetadataController:
             decide: None commits nothing, and only makes `state` current.
             seconds: how long to wait for a controller. None means `CONTROLLER_TIMEOUT`.
         """
-        deadline = trio.current_time() + (CONTROLLER_TIMEOUT if seconds is None else seconds)
+        return await self._change(decide, CONTROLLER_TIMEOUT if seconds is None else seconds)
+
+    async def _change(
+        self, decide: Decide | None, seconds: float, known: Operation | None = None
+    ) -> Outcome | None:
+        """Implement `change`. `known` is the result of `decide`, if that does not depend on the metadata."""
+        deadline = trio.current_time() + seconds
         operation: Operation | None = None
         in_doubt: Operation | None = None  # the operation, if an earlier attempt may have committed it
         since = 0  # the last index that was applied before the first attempt
@@ -228,11 +235,10 @@ class MetadataController:
                 if decide is None:
                     await self._catch_up(deadline)
                     return None
-                # The controller holds the lock, so that it validates and commits one operation at a time.
-                # Other brokers only forward their operations, and need no lock.
-                async with self._lock if leads else nullcontext():
+                # Other brokers only forward their operations, and need no turn.
+                async with self._turns.turn(known) if leads else nullcontext():
                     if leads and not self.is_leader:
-                        continue  # the controller has changed during the wait for the lock
+                        continue  # the controller has changed during the wait for the turn
                     if operation is None:
                         operation = await self._decide(decide, deadline)
                         since = self.state.applied_index
@@ -340,7 +346,7 @@ class MetadataController:
     async def _commit(self, operation: Operation) -> AppliedOperation:
         """Check and commit an operation. Raises MetadataError, NotRaftLeaderError.
 
-        The caller must hold the lock, and this server must be the controller.
+        The caller must have its turn, and this server must be the controller.
         """
 
         def checked(state: ClusterState) -> Operation:
@@ -446,7 +452,7 @@ class MetadataController:
     async def answer_propose(self, payload: bytes) -> int:
         """Handle an operation that another broker forwards to the controller."""
         operation = operations.decode(payload)
-        async with self._lock:
+        async with self._turns.turn(operation):
             if not self.is_leader:
                 raise NotRaftLeaderError
             applied = await self._commit(operation)
@@ -485,7 +491,7 @@ class MetadataController:
     async def close(self) -> None:
         """Wait for the running operation and close the journal. Later operations fail."""
         with trio.CancelScope(shield=True):
-            async with self._lock:
+            async with self._turns.turn():
                 self._closed = True
                 await self.consensus.close()
 
