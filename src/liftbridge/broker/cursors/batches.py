@@ -16,7 +16,7 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.cursors.store import Cursors, CursorStore, finish_all
+from liftbridge.broker.cursors.store import Cursors, CursorStore
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.core.metadata.validation import CURSORS_STREAM
@@ -25,6 +25,7 @@ from liftbridge.net.rpc.errors import ErrorStatus, reason_of, relayed_error
 from liftbridge.proto.positions_pb2 import BatchedCursor, CursorBatch, CursorResults
 from liftbridge.protocol.reasons import Reason
 from liftbridge.stream_state.cursor_positions import CursorPosition
+from liftbridge.util.concurrency import visit_all
 
 SET = PeerRequest("cursors.set", CursorBatch, CursorResults)
 FETCH = PeerRequest("cursors.fetch", CursorBatch, CursorResults)
@@ -89,8 +90,7 @@ class CursorBatchRouter:
             else:
                 status = _unavailable(number, f"its leader does not answer: {response}")
                 results |= {(cursor.stream, cursor.partition): status for cursor in parts[number].values()}
-        if declined:
-            await finish_all(partial(ask_singly, cursor) for cursor in declined)
+        await visit_all(ask_singly, declined, keep_going=True)
         return results
 
     async def _answer(self, handle: _Handler, batch: CursorBatch) -> CursorResults:

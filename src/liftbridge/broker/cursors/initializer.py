@@ -10,9 +10,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from functools import partial
 
-from liftbridge.broker.cursors.store import CursorStore, finish_all, partition_of_cursor
+from liftbridge.broker.cursors.store import CursorStore, partition_of_cursor
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.core.metadata.state import ClusterState
@@ -20,6 +19,7 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.concurrency import visit_all
 
 STORE_MISSING = PeerRequest("cursors.store-missing", internal_pb2.CursorPage, internal_pb2.CursorPage)
 # The maximum number of cursors in a request.
@@ -45,12 +45,14 @@ class CursorInitializer:
         for where, offset in positions.items():
             number = partition_of_cursor(*where, cursor_id, len(cursors.partitions))
             by_leader[cursors.partitions[number].leader][where] = offset
-        await finish_all(
-            partial(self._cursors.store_missing, cursor_id, missing, copied=copied)
-            if leader == self._requests.own
-            else partial(self._ask_leader, leader, cursor_id, missing, copied)
-            for leader, missing in by_leader.items()
-        )
+
+        async def store_at(leader: str) -> None:
+            if leader == self._requests.own:
+                await self._cursors.store_missing(cursor_id, by_leader[leader], copied=copied)
+            else:
+                await self._ask_leader(leader, cursor_id, by_leader[leader], copied)
+
+        await visit_all(store_at, by_leader, keep_going=True)
 
     async def _ask_leader(
         self, leader: str, cursor_id: str, positions: Mapping[StreamPartition, int], copied: bool

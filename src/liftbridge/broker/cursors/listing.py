@@ -1,7 +1,7 @@
 """Lists cursors across the cluster: the positions of consumer groups, or all cursors of a stream.
 
 Only the leader of a partition of `__cursors` knows the newest position of each cursor. Other servers request
-one page at a time, which bounds the size of responses and their memory.
+one page of a partition at a time, which bounds the size of responses and their memory.
 
 Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py.
 """
@@ -9,7 +9,7 @@ Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/t
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
 from liftbridge.broker.cursors.index import CursorIndex
@@ -22,12 +22,15 @@ from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import internal_pb2, positions_pb2
 from liftbridge.protocol.names import GROUP_CURSORS
 from liftbridge.stream_state.cursor_positions import is_current, parse_key
+from liftbridge.util.concurrency import visit_all
 
 LIST = PeerRequest("cursors.list", internal_pb2.CursorQuery, positions_pb2.CursorList)
 # The maximum number of cursors in one page.
 PAGE_SIZE = 10_000
 # The maximum number of group positions that are listed together.
 MAX_POSITIONS = 200_000
+# The pages that are on their way hold at most as many positions again.
+_MAX_CONCURRENT_PAGES = MAX_POSITIONS // PAGE_SIZE
 # How long the leader of a partition of `__cursors` may take to return a page.
 PAGE_TIMEOUT = 5.0
 
@@ -58,71 +61,68 @@ class ClusterCursorLister:
 
     async def of_groups(self, groups: Collection[str] = ()) -> ConsumerGroupPositions:
         """Return the positions of the given groups, by default of all groups."""
-        positions = ConsumerGroupPositions()
-        stream = self._state.streams.get(CURSORS_STREAM)
-        if stream is None:
-            positions.problems.append(f"this cluster stores no positions; {ENABLE_CURSORS_ADVICE}")
-        for partition in () if stream is None else stream.partitions:
-            await self._add_positions(positions, partition.id, frozenset(groups))
-        return positions
+        if CURSORS_STREAM not in self._state.streams:
+            problem = f"this cluster stores no positions; {ENABLE_CURSORS_ADVICE}"
+            return ConsumerGroupPositions(problems=[problem])
+        return await self._of_groups_in(self._numbers(), frozenset(groups))
 
     async def of_cursor(self, cursor_id: str) -> tuple[dict[StreamPartition, int], list[str]]:
         """Return the positions of one cursor id, and the reasons why some may be missing."""
-        positions = ConsumerGroupPositions()
-        stream = self._state.streams.get(CURSORS_STREAM)
-        for partition in () if stream is None else stream.partitions:
-            query = internal_pb2.CursorQuery(
-                partition=partition.id, prefix=f"{cursor_id},".encode(), most=PAGE_SIZE
-            )
-            await self._add_pages(positions, query, lambda name: name if name == cursor_id else "")
+        positions = await self._list(
+            self._numbers(), f"{cursor_id},", lambda name: name if name == cursor_id else ""
+        )
         return positions.by_group[cursor_id], positions.problems
 
     async def of_partition(self, number: int) -> ConsumerGroupPositions:
         """Return the positions of all groups in one partition of `__cursors`."""
-        positions = ConsumerGroupPositions()
-        await self._add_positions(positions, number, frozenset())
-        return positions
+        return await self._of_groups_in([number], frozenset())
 
-    async def _add_positions(
-        self, positions: ConsumerGroupPositions, number: int, groups: frozenset[str]
-    ) -> None:
+    def _numbers(self) -> range:
+        stream = self._state.streams.get(CURSORS_STREAM)
+        return range(0 if stream is None else len(stream.partitions))
+
+    async def _of_groups_in(self, numbers: Iterable[int], groups: frozenset[str]) -> ConsumerGroupPositions:
         (only,) = groups if len(groups) == 1 else ("",)
-        prefix = f"{GROUP_CURSORS}{only}," if only else GROUP_CURSORS
-        query = internal_pb2.CursorQuery(partition=number, prefix=prefix.encode(), most=PAGE_SIZE)
 
         def group_of(cursor_id: str) -> str:
             group = cursor_id.removeprefix(GROUP_CURSORS)
             return group if not groups or group in groups else ""
 
-        await self._add_pages(positions, query, group_of)
+        return await self._list(numbers, f"{GROUP_CURSORS}{only}," if only else GROUP_CURSORS, group_of)
 
-    async def _add_pages(
-        self,
-        positions: ConsumerGroupPositions,
-        query: internal_pb2.CursorQuery,
-        name_of: Callable[[str], str],
-    ) -> None:
-        """Fetch all pages of a query, and add their cursors to `positions`.
+    async def _list(
+        self, numbers: Iterable[int], prefix: str, name_of: Callable[[str], str]
+    ) -> ConsumerGroupPositions:
+        """Fetch all pages of the cursors whose ids have a prefix, from some partitions of `__cursors`.
 
-        `name_of` maps a cursor id to its key in `positions`, or to "" if the cursor is to be skipped.
+        `name_of` maps a cursor id to its key in the result, or to "" if the cursor is to be skipped.
         """
-        while True:
-            page = await self.page(query)
-            if page.problem:
-                positions.problems.append(page.problem)
-            for cursor in page.cursors:
-                if cursor.offset != NO_POSITION and (name := name_of(cursor.cursor_id)):
-                    where = cursor.stream, cursor.partition
-                    positions.by_group[name][where] = cursor.offset
-                    positions.commit_ns[name, where] = cursor.stored_time
-            if not page.last:
-                return
-            if sum(map(len, positions.by_group.values())) >= MAX_POSITIONS:
-                positions.problems.append(
-                    f"there are more than {MAX_POSITIONS} positions; ask for single groups by their ids"
-                )
-                return
-            query.after = page.last
+        positions = ConsumerGroupPositions()
+
+        async def add_pages(number: int) -> list[str]:
+            query = internal_pb2.CursorQuery(partition=number, prefix=prefix.encode(), most=PAGE_SIZE)
+            problems = []
+            while True:
+                page = await self.page(query)
+                if page.problem:
+                    problems.append(page.problem)
+                for cursor in page.cursors:
+                    if cursor.offset != NO_POSITION and (name := name_of(cursor.cursor_id)):
+                        where = cursor.stream, cursor.partition
+                        positions.by_group[name][where] = cursor.offset
+                        positions.commit_ns[name, where] = cursor.stored_time
+                if not page.last:
+                    return problems
+                if sum(map(len, positions.by_group.values())) >= MAX_POSITIONS:
+                    text = (
+                        f"there are more than {MAX_POSITIONS} positions; ask for single groups by their ids"
+                    )
+                    return [*problems, text]
+                query.after = page.last
+
+        for problems in await visit_all(add_pages, numbers, _MAX_CONCURRENT_PAGES):
+            positions.problems += problems
+        return positions
 
     async def page(self, query: internal_pb2.CursorQuery) -> positions_pb2.CursorList:
         """Fetch one page of cursors from the partition's leader. Errors are returned in the field

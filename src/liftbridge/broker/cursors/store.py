@@ -23,9 +23,8 @@ from __future__ import annotations
 import logging
 import time
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from functools import partial
 from math import inf
 from pathlib import Path
 from typing import TypeVar
@@ -59,6 +58,7 @@ from liftbridge.stream_state.cursor_positions import (
     is_obsolete,
     new_position,
 )
+from liftbridge.util.concurrency import visit_all
 from liftbridge.util.containment import report_failure
 
 # The timeout of a call without a deadline.
@@ -66,8 +66,6 @@ DEFAULT_TIMEOUT = 5.0
 # How long a call waits for the controller. It must fail with UNAVAILABLE before its own timeout, so that the
 # client tries another server.
 REFRESH_TIMEOUT = 2.0
-# How many calls for single positions run concurrently, so that they share disk syncs.
-POSITIONS_AT_ONCE = 64
 # How often a leader that stores nothing, as during a leadership transfer, is checked.
 STORING_POLL_INTERVAL = 0.05
 # A write is divided into log batches of this size, because replication sends whole batches.
@@ -274,7 +272,9 @@ class CursorStore:
 
     async def put_all(self, cursor_id: str, positions: Mapping[tuple[str, int], int]) -> None:
         """Store a cursor's position for each given partition. Tries all, then raises the first error."""
-        await finish_all(partial(self.put, *where, cursor_id, at) for where, at in positions.items())
+        await visit_all(
+            lambda where: self.put(*where, cursor_id, positions[where]), positions, keep_going=True
+        )
 
     async def store_missing(
         self, cursor_id: str, positions: Mapping[tuple[str, int], int], *, copied: bool = False
@@ -287,9 +287,11 @@ class CursorStore:
         batch = CursorBatch(cursor_id=cursor_id)
         for (stream, partition), offset in positions.items():
             batch.cursors.add(stream=stream, partition=partition, offset=offset)
-        await finish_all(
-            partial(self._store_missing, cursor_id, number, cursors, copied)
-            for number, cursors in self.by_partition(batch).items()
+        parts = self.by_partition(batch)
+        await visit_all(
+            lambda number: self._store_missing(cursor_id, number, parts[number], copied),
+            parts,
+            keep_going=True,
         )
 
     async def _store_missing(self, cursor_id: str, number: int, cursors: Cursors, copied: bool) -> None:
@@ -482,25 +484,6 @@ def _not_owner(group_id: str, cursor: BatchedCursor) -> Status:
         "too long, use smaller batches or a longer handover timeout"
     )
     return ErrorStatus(Reason.ABORTED, text)
-
-
-async def finish_all(calls: Iterable[Callable[[], Awaitable[None]]]) -> None:
-    """Run calls with limited concurrency, and raise the first RpcFailedError after all have finished."""
-    limiter = trio.CapacityLimiter(POSITIONS_AT_ONCE)
-    errors: list[RpcFailedError] = []
-
-    async def finish(call: Callable[[], Awaitable[None]]) -> None:
-        async with limiter:
-            try:
-                await call()
-            except RpcFailedError as error:
-                errors.append(error)
-
-    async with trio.open_nursery() as nursery:
-        for call in calls:
-            nursery.start_soon(finish, call)
-    if errors:
-        raise errors[0]
 
 
 def partition_of_cursor(stream: str, partition: int, cursor_id: str, count: int) -> int:

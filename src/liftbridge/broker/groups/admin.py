@@ -36,6 +36,7 @@ from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.concurrency import visit_all
 
 
 class GroupAdmin:
@@ -152,8 +153,8 @@ class GroupAdmin:
         before = await self._positions(request.group)
         places = self._selected_partitions(request, before)
         bounds = await self._offsets.bounds_of(places)
-        response = cluster_pb2.ResetGroupResponse()
-        for where in places:
+
+        async def new_position(where: StreamPartition) -> int:
             if where not in bounds and not request.earliest:
                 stream, partition = where
                 raise MetadataError(
@@ -161,12 +162,15 @@ class GroupAdmin:
                     f"the offsets of partition {partition} of stream {shown(stream)} are not known, so "
                     "nothing was changed; see `liftbridge stream info`",
                 )
-            entry = response.positions.add(stream=where[0], partition=where[1])
-            if where in before:
-                entry.before = max(before[where], -1)
             # The partition's offsets can be unknown here only in a reset to `earliest`. The empty default
             # range then yields -1, which is stored as FROM_OLDEST.
-            entry.after = await self._target(request, where, bounds.get(where, OffsetRange(0, 0))) - 1
+            return await self._target(request, where, bounds.get(where, OffsetRange(0, 0))) - 1
+
+        response = cluster_pb2.ResetGroupResponse()
+        for where, after in zip(places, await visit_all(new_position, places), strict=True):
+            entry = response.positions.add(stream=where[0], partition=where[1], after=after)
+            if where in before:
+                entry.before = max(before[where], -1)
         if not request.dry_run:
             positions = {
                 (position.stream, position.partition): position.after if position.after >= 0 else FROM_OLDEST

@@ -31,12 +31,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+import trio
+
 from liftbridge.broker.cursors.initializer import CursorInitializer
 from liftbridge.broker.cursors.listing import ClusterCursorLister
 from liftbridge.broker.cursors.store import NO_POSITION, CursorStore
 from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
-from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, GroupMemberRecord
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
@@ -46,6 +47,7 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.group_partitions import cursor_before
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
+from liftbridge.util.concurrency import visit_all
 
 # A delayed start lies this long before the subscription, because clocks differ, and because a message gets
 # its timestamp before its ack, with a failover between them at worst.
@@ -231,14 +233,21 @@ class GroupStartPositionWriter:
         """Return the offset of the first message that the group gets, where the leader responds."""
         bounds = await self._offsets.bounds_of(partitions)
         resolved = {name: _fixed_in_time(start) for name, start in starts.items()}
-        first_offsets = {}
-        async for where in in_slices(partitions):
+        first_offsets: dict[StreamPartition, int] = {}
+
+        async def find(where: StreamPartition) -> list[str]:
+            await trio.lowlevel.checkpoint()  # thousands of partitions must not block the event loop
             name, partition = where
             if where not in bounds:
-                problems.append(f"the leader of partition {partition} of stream {shown(name)} is unavailable")
-            elif self._exists(name, starts[name]):
-                with _collecting(problems):
+                return [f"the leader of partition {partition} of stream {shown(name)} is unavailable"]
+            failures: list[str] = []
+            if self._exists(name, starts[name]):
+                with _collecting(failures):
                     first_offsets[where] = await self._first_offset(where, *resolved[name], bounds[where])
+            return failures
+
+        for failures in await visit_all(find, partitions):
+            problems += failures
         return first_offsets
 
     async def _first_offset(

@@ -37,6 +37,7 @@ from liftbridge.proto.queue_state_pb2 import Changed, Name, PartitionRequest
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.concurrency import visit_all
 
 Answer = TypeVar("Answer", bound=Message)
 
@@ -45,7 +46,6 @@ DESCRIBE = PeerRequest("queues.describe", PartitionRequest, or_status(pb.QueueDe
 CHANGE = PeerRequest("queues.change", PartitionRequest, or_status(BYTES))
 DESCRIBE_TIMEOUT = 3.0
 CHANGE_TIMEOUT = 60.0
-PARTITIONS_AT_ONCE = 64
 DEFAULT_LISTED = 100
 MAX_LISTED = 1000
 _PURGES = {
@@ -83,9 +83,9 @@ class QueueAdmin:
         """Return the streams and groups of the queues that match. An empty name matches all."""
         store = self._queues.store
         cursors = store.cursors()
-        queue_names = set()
-        for number in [store.partition_of(stream)] if stream else range(len(cursors.partitions)):
-            queue_names |= {(name.stream, name.group) for name in await store.names(number, stream)}
+        numbers = [store.partition_of(stream)] if stream else range(len(cursors.partitions))
+        stored = await visit_all(lambda number: store.names(number, stream), numbers)
+        queue_names = {(name.stream, name.group) for names in stored for name in names}
         if any(name not in self._leaders.state.streams for name, _ in queue_names):
             await self._leaders.refresh()
         streams = self._leaders.state.streams
@@ -94,29 +94,28 @@ class QueueAdmin:
     async def describe(self, stream: str, group: str) -> pb.DescribeQueuesResponse:
         """Describe the matching queues. A partition whose leader does not respond has its `error` set."""
         response = pb.DescribeQueuesResponse()
-        limiter = trio.Semaphore(PARTITIONS_AT_ONCE)
 
-        async def fill(queue: pb.QueueDescription, partition: pb.QueuePartition) -> None:
+        async def fill(part: tuple[pb.QueueDescription, pb.QueuePartition]) -> None:
+            queue, partition = part
             name = Name(stream=queue.stream, partition=partition.partition, group=queue.group)
             try:
-                async with limiter:
-                    where = (name.stream, name.partition)
-                    request = PartitionRequest(name=name)
-                    answer = await self._leaders.ask(where, DESCRIBE, request, DESCRIBE_TIMEOUT)
+                where = (name.stream, name.partition)
+                request = PartitionRequest(name=name)
+                answer = await self._leaders.ask(where, DESCRIBE, request, DESCRIBE_TIMEOUT)
             except (RpcFailedError, MetadataError) as error:
                 partition.error = error_status(error).status_message
                 return
             partition.CopyFrom(answer.partitions.pop())
             queue.MergeFrom(answer)
 
-        names = await self.names(stream, group)
-        async with trio.open_nursery() as nursery:
-            for name, of in names:
-                queue = response.queues.add(stream=name, group=of, dead_stream=name + DEAD_LETTER_SUFFIX)
-                for metadata in self._leaders.state.streams[name].partitions:
-                    nursery.start_soon(
-                        fill, queue, queue.partitions.add(partition=metadata.id, leader=metadata.leader)
-                    )
+        parts = []
+        for name, of in await self.names(stream, group):
+            queue = response.queues.add(stream=name, group=of, dead_stream=name + DEAD_LETTER_SUFFIX)
+            parts += [
+                (queue, queue.partitions.add(partition=metadata.id, leader=metadata.leader))
+                for metadata in self._leaders.state.streams[name].partitions
+            ]
+        await visit_all(fill, parts)
         return response
 
     async def order_warnings(self, stream: str) -> list[str]:
@@ -248,22 +247,18 @@ class QueueAdmin:
         numbers = chosen_partitions(self._leaders.state.stream(stream), partitions)
         done: list[Answer] = []
         failed: dict[int, Status] = {}
-        limiter = trio.Semaphore(PARTITIONS_AT_ONCE)
         encoded = request.SerializeToString()
 
         async def ask(number: int) -> None:
             name = Name(stream=stream, partition=number, group=group)
             asked = PartitionRequest(kind=kind, name=name, request=encoded)
             try:
-                async with limiter:
-                    answer = await self._leaders.ask((stream, number), CHANGE, asked, CHANGE_TIMEOUT)
+                answer = await self._leaders.ask((stream, number), CHANGE, asked, CHANGE_TIMEOUT)
                 done.append(answer_type.FromString(answer))
             except (RpcFailedError, MetadataError) as error:
                 failed[number] = error_status(error)
 
-        async with trio.open_nursery() as nursery:
-            for number in numbers:
-                nursery.start_soon(ask, number)
+        await visit_all(ask, numbers)
         if failed:
             first = failed[min(failed)]
             text = f"partition {min(failed)}"

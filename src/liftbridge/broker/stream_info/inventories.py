@@ -9,7 +9,7 @@ Tests: tests/cli/transfer/test_complete_reads.py.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container
 from contextlib import nullcontext, suppress
 
 import trio
@@ -23,6 +23,7 @@ from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.log import LogError
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.cluster_pb2 import FetchInventoryRequest, FetchInventoryResponse
+from liftbridge.util.concurrency import visit_all
 
 INVENTORY = PeerRequest("partitions.inventory", FetchInventoryRequest, FetchInventoryResponse)
 # A leader answers with what it has after this long, and is waited for a second longer.
@@ -71,18 +72,14 @@ class InventoryCollector:
     async def _of_own(self, request: FetchInventoryRequest) -> FetchInventoryResponse:
         response = FetchInventoryResponse()
 
-        async def survey(waiting: Iterator[int]) -> None:
-            for number in waiting:
-                # The partition is left out, and reports the cause as a problem of its own.
-                with suppress(RpcFailedError, OSError, LogError):
-                    await self._add(response, request.stream, number, confirmed)
+        async def survey(number: int) -> None:
+            # The partition is left out, and reports the cause as a problem of its own.
+            with suppress(RpcFailedError, OSError, LogError):
+                await self._add(response, request.stream, number, confirmed)
 
-        waiting = iter(request.partitions)
         with trio.move_on_after(_SURVEY_TIMEOUT):
             confirmed = await self._confirm_together(request)
-            async with trio.open_nursery() as tasks:
-                for _ in request.partitions[:_MAX_CONCURRENT_SURVEYS]:
-                    tasks.start_soon(survey, waiting)
+            await visit_all(survey, request.partitions, _MAX_CONCURRENT_SURVEYS)
         return response
 
     async def _confirm_together(self, request: FetchInventoryRequest) -> set[ReplicaLog]:
