@@ -69,6 +69,7 @@ from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, 
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.util.concurrency import visit_all
 
 TRANSFER = PeerRequest(
     "handover.move", Codec(lambda operation: operation.encode(), operations.decode), NOTHING
@@ -76,7 +77,7 @@ TRANSFER = PeerRequest(
 HOLD = PeerRequest("handover.hold", internal_pb2.PartitionsMoving, NOTHING)
 RESUME = PeerRequest("handover.go-on", internal_pb2.PartitionsMoving, NOTHING)
 # The maximum number of partitions transferred together. Their publishers are blocked until all are done.
-BATCH_SIZE = 64
+BATCH_SIZE = 128
 # An impaired server needs long for each batch, and its publishers are waiting anyway.
 IMPAIRED_BATCH_SIZE = 4096
 # How long to wait for other servers to block their publishers. If this expires, messages may be reordered but
@@ -370,7 +371,10 @@ class LeadershipTransfer:
             stream = self._controller.state.stream_by_id(change.stream_id)
             if stream is not None and change.partition < len(stream.partitions):
                 by_leader.setdefault(stream.partitions[change.partition].leader, []).append(change)
-        for leader, changes in by_leader.items():
-            batch = ChangeLeadersOperation(tuple(changes))
+
+        async def ask(leader: str) -> None:
+            batch = ChangeLeadersOperation(tuple(by_leader[leader]))
             if isinstance(response := await self._requests.ask(leader, TRANSFER, batch), NoResponse):
                 logger.info("%s does not transfer its leaderships: %s", leader, response)
+
+        await visit_all(ask, by_leader)
