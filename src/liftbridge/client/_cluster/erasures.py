@@ -5,17 +5,30 @@ Invariant: waiting for the replicas erases nothing more, and never touches a rec
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import anyio
 
 from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
-from liftbridge.client.errors import InvalidArgumentError, UnsupportedError
+from liftbridge.client._cluster.streams import contents_of
+from liftbridge.client.errors import (
+    InvalidArgumentError,
+    NotFoundError,
+    PermissionDeniedError,
+    UnsupportedError,
+)
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.names import RESERVED_NAMES
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.concurrency import MAX_CONCURRENT_VISITS, visit_all
 from liftbridge.util.quantities import INT64_MAX
+
+# A search may read its whole partition, and concurrent searches share the disks. Beyond this size, they could
+# make each other miss the timeout that each would keep by itself.
+_MAX_BYTES_SEARCHED_TOGETHER = 256 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,28 +125,55 @@ class ClusterErasureMixin(ClusterMixinBase):
         """
         if not key:
             raise ValueError("the key to erase must not be empty")
-        request = cluster_pb2.DeleteMessagesRequest(stream=stream, key=key)
         timeout = timeout or max(wait, self._options.timeout)
         deadline = anyio.current_time() + wait
-        responses = []
-        while True:
+        stream_id, sizes = await self._partitions_to_search(stream, timeout)
+
+        async def erase(partition: int | None) -> cluster_pb2.DeleteMessagesResponse:
+            request = cluster_pb2.DeleteMessagesRequest(
+                stream=stream, stream_id=stream_id, partition=partition, key=key
+            )
             try:
-                responses.append(response := await self._call("DeleteMessages", request, timeout))
+                response: cluster_pb2.DeleteMessagesResponse
+                response = await self._call("DeleteMessages", request, timeout)
             except InvalidArgumentError as error:
                 if stream in RESERVED_NAMES or not stream:
                     raise
                 text = "this server cannot erase a key; upgrade the cluster to 0.6.0 or later"
                 raise UnsupportedError.of(Reason.UNIMPLEMENTED, text) from error
-            if not response.next_partition:
-                return [
-                    replace(
-                        await self._wait_erased(stream, each.offsets, each, deadline, timeout),
-                        recorded=each.key_recorded,
-                    )
-                    for each in responses
-                ]
-            request.stream_id = response.stream_id
-            request.partition = response.next_partition
+            return response
+
+        async def wait_erased(first: cluster_pb2.DeleteMessagesResponse) -> Erasure:
+            erasure = await self._wait_erased(stream, first.offsets, first, deadline, timeout)
+            return replace(erasure, recorded=first.key_recorded)
+
+        # The server has the last word on which partitions can have the key.
+        responses = []
+        numbers: Sequence[int | None] = _searched_together(sizes, 0) if sizes else [None]
+        while True:
+            # A call that is cancelled may erase anyway, and the audit log could not say whether it has.
+            responses += await visit_all(erase, numbers, keep_going=True)
+            if not responses[-1].next_partition:
+                return await visit_all(wait_erased, responses)
+            stream_id = responses[-1].stream_id
+            numbers = _searched_together(sizes, responses[-1].next_partition)
+
+    async def _partitions_to_search(self, stream: str, timeout: float) -> tuple[str, dict[int, int]]:
+        """Return the UUID of a stream and the known sizes of its partitions, if a key can be in several."""
+        # Without this knowledge, the partitions are searched one at a time, which reports any lasting error.
+        with suppress(NotFoundError, PermissionDeniedError, UnsupportedError, InvalidArgumentError):
+            info = await self._router.stream(stream, timeout)
+            if len(info.partitions) > 1 and not info.keyed:
+                request = cluster_pb2.DescribeStreamsRequest(streams=[stream], omit_oldest_time=True)
+                found = contents_of(await self._call("DescribeStreams", request, timeout))
+                sizes = {
+                    number: each.size_bytes
+                    for (_, number), each in found.items()
+                    if each.size_bytes is not None
+                }
+                stream_id = max((each.stream_id for each in found.values()), default="")
+                return stream_id, sizes if stream_id else {}
+        return "", {}
 
     async def _wait_erased(
         self,
@@ -152,3 +192,14 @@ class ClusterErasureMixin(ClusterMixinBase):
             last = await self._call("DeleteMessages", request, timeout)
         pending = tuple(dataclass_of(PendingErasure, each) for each in last.pending)
         return Erasure(first.partition, tuple(offsets), tuple(first.empty), tuple(last.erased_on), pending)
+
+
+def _searched_together(sizes: Mapping[int, int], first: int) -> range:
+    """Return the partitions from `first` on to search concurrently. An unknown size counts as large."""
+    end = first + 1
+    total = sizes.get(first, math.inf)
+    while end - first < MAX_CONCURRENT_VISITS:
+        if (total := total + sizes.get(end, math.inf)) > _MAX_BYTES_SEARCHED_TOGETHER:
+            break
+        end += 1
+    return range(first, end)

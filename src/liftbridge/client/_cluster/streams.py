@@ -160,7 +160,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
         Returns:
             The contents by stream and partition. The offsets are -1 if the leader is unreachable.
         """
-        return _contents_of(await self._describe(streams, timeout))
+        return contents_of(await self._describe(streams, timeout))
 
     async def streams(
         self, names: Sequence[str] = (), *, timeout: float | None = None
@@ -173,7 +173,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
         """
         response = await self._describe(names, timeout)
         partitions: dict[str, dict[int, PartitionContents]] = {}
-        for (name, number), contents in _contents_of(response).items():
+        for (name, number), contents in contents_of(response).items():
             partitions.setdefault(name, {})[number] = contents
         settings = {
             each.stream: settings_of(each.settings) for each in response.streams if each.HasField("settings")
@@ -339,7 +339,7 @@ def settings_of(found: Any) -> StreamSettings:
     return StreamSettings(**values, own=frozenset(found.own))
 
 
-def _contents_of(response: Any) -> dict[tuple[str, int], PartitionContents]:
+def contents_of(response: Any) -> dict[tuple[str, int], PartitionContents]:
     problems = {
         (each.stream, each.partition): dataclass_of(Problem, each.problem) for each in response.problems
     }
