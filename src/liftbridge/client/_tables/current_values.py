@@ -9,6 +9,7 @@ Invariant: a key has at most one row, even if it changes while the values are be
 from __future__ import annotations
 
 from collections.abc import Container, Generator
+from operator import itemgetter
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._streams.keyed import KeyReader
@@ -69,6 +70,6 @@ class CurrentValuesSource:
         return True
 
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk, None, None]:
-        for count, (number, frames) in enumerate(self._chunks, 1):
+        for count, (number, frames) in enumerate(sorted(self._chunks, key=itemgetter(0)), 1):
             if enough is None or number not in enough:
                 yield MessageChunk(number, frames, count / len(self._chunks))

@@ -9,15 +9,17 @@ Invariants:
 - After a failure, a partition resumes at the next offset, retrying for up to `Options.retry_timeout`. The
   server's position reports advance that offset past filtered messages.
 - A scan reads ahead at most three HTTP/2 windows for each of up to `MAX_CONCURRENT_PARTITIONS` partitions.
+  Small partitions cost mostly round trips, so it reads up to `MAX_CONCURRENT_VISITS` if the others are small.
 - A scan fails if the stream was recreated or its log truncated since the table was created. Otherwise it
   would wait forever for offsets that no longer exist.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Generator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Generator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import TypeAlias
 
 import anyio
@@ -61,8 +63,10 @@ from liftbridge.client.values import Gap, StreamInfo
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.coverage import EARLIEST, Cause, UncoveredPeriod, find_uncovered
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.util.concurrency import MAX_CONCURRENT_VISITS, visit_all
 
 MAX_CONCURRENT_PARTITIONS = 32
+_SMALL_PARTITION_OFFSETS = 1000
 _CHUNK_BYTES = 512 << 10
 _MAX_QUEUED_CHUNKS = 4
 _COMMIT_TIMEOUT = 2.0
@@ -80,36 +84,16 @@ async def table_of_servers(router: RpcRouter, options: Options, query: TableQuer
     source: _ServerTableSource | CurrentValuesSource
     if query.latest_per_key:
         source = CurrentValuesSource(router, options, query, resume, len(info.partitions))
-        await _for_each(numbers, source.load, MAX_CONCURRENT_PARTITIONS)
+        await visit_all(source.load, numbers)
     else:
         source = _ServerTableSource(
             router, options, query, resume, info.creation_timestamp, len(info.partitions)
         )
-        await _for_each(numbers, source.fix_range, MAX_CONCURRENT_PARTITIONS)
+        await visit_all(source.fix_range, numbers)
         await source.check_coverage(numbers)
     return await anyio.to_thread.run_sync(
         Table, query, source, anyio.from_thread.check_cancelled, abandon_on_cancel=True
     )
-
-
-async def _for_each(partitions: Iterable[int], work: Callable[[int], Awaitable[None]], at_once: int) -> None:
-    """Run `work` for each partition, `at_once` at a time. The first error cancels the rest and is raised."""
-    waiting = iter(partitions)
-    errors = list[Exception]()
-
-    async def work_through() -> None:
-        try:
-            for number in waiting:
-                await work(number)
-        except Exception as error:
-            errors.append(error)
-            tasks.cancel_scope.cancel()
-
-    async with anyio.create_task_group() as tasks:
-        for _ in range(at_once):
-            tasks.start_soon(work_through)
-    if errors:
-        raise errors[0]
 
 
 @dataclass
@@ -229,6 +213,14 @@ class _ServerTableSource:
         query = self.query
         total = sum(map(len, self.ranges.values()))
         done = 0
+        numbers = sorted(self.ranges)
+        # A sample must not depend on which partition answers first, so each waits for the one before it.
+        turns = {} if enough is None else {number: anyio.Event() for number in numbers[1:]}
+        successors = dict(pairwise(numbers))
+
+        async def wait_turn(number: int) -> None:
+            if number in turns:
+                await turns[number].wait()
 
         async def read(number: int) -> None:
             counted = self.ranges[number][0]
@@ -237,6 +229,7 @@ class _ServerTableSource:
 
             async def deliver(piece: bytearray | range) -> None:
                 nonlocal counted, done
+                await wait_turn(number)
                 done = done + span.next_offset - counted
                 counted = span.next_offset
                 if isinstance(piece, range):
@@ -247,11 +240,16 @@ class _ServerTableSource:
             await _PartitionReader(
                 self, router, number, span, deliver, () if enough is None else enough
             ).run()
+            if turns and number in successors:
+                await wait_turn(number)
+                turns[successors[number]].set()
 
+        large = sum(len(each) > _SMALL_PARTITION_OFFSETS for each in self.ranges.values())
+        limit = MAX_CONCURRENT_PARTITIONS if large > MAX_CONCURRENT_PARTITIONS else MAX_CONCURRENT_VISITS
         with sending:
             try:
                 await self.same_stream(router)
-                await _for_each(sorted(self.ranges), read, MAX_CONCURRENT_PARTITIONS if enough is None else 1)
+                await visit_all(read, numbers, limit)
                 router.forget(query.stream)
                 await self.same_stream(router)  # the stream may have been recreated during the scan
             except Exception as error:  # re-raised in the thread that reads the table

@@ -73,8 +73,8 @@ class TableRowSource(Protocol):
     def read(self, enough: Container[int] | None = None) -> Generator[SourceItem, None, None]:
         """Yield the messages in chunks, with an empty chunk every `BATCH_SECONDS` while waiting.
 
-        `enough` is for sampling: partitions are then read one after another, and each may stop early once the
-        caller adds it to `enough`.
+        `enough` is for sampling: partitions are then yielded one after another, and each may stop early once
+        the caller adds it to `enough`.
         """
 
 
