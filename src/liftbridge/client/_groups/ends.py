@@ -8,6 +8,7 @@ from typing import Literal
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.subscription import leader_info
+from liftbridge.util.concurrency import visit_all
 
 PartitionEnd = int | Literal["latest"]
 """The last offset to read, or -1 if there is none. "latest" leaves it to the subscription to find out."""
@@ -30,12 +31,13 @@ async def fetch_ends(router: RpcRouter, stream: str, timeout: float) -> StreamEn
     """Ask the leaders for the current end of each partition. Raises RpcError."""
     router.forget(stream)
     info = await router.stream(stream)
-    ends: dict[int, PartitionEnd] = {}
-    for number, partition in info.partitions.items():
-        if partition.paused:
-            ends[number] = "latest"  # it has no leader to ask, but does not grow until it is resumed
-        else:
-            ends[number] = await fetch_end(router, stream, number, timeout)
+
+    async def end_of(number: int) -> PartitionEnd:
+        if info.partitions[number].paused:
+            return "latest"  # it has no leader to ask, but does not grow until it is resumed
+        return await fetch_end(router, stream, number, timeout)
+
+    ends = dict(zip(info.partitions, await visit_all(end_of, info.partitions), strict=True))
     return StreamEnds(stream, info.creation_timestamp, ends)
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from dataclasses import replace
 from datetime import datetime
 
@@ -38,8 +38,9 @@ from liftbridge.protocol.coverage import (
 )
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.names import CLUSTER_SERVICE
+from liftbridge.util.concurrency import visit_all
 
-_MAX_CONCURRENT_PROBES = 16
+_MAX_CONCURRENT_PROBES = 32  # each receives up to a window of messages that it does not need
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -85,13 +86,12 @@ async def fetch_inventories(
         return []
     found: dict[int, Inventory] = {}
 
-    async def probe(waiting: Iterator[int]) -> None:
-        for number in waiting:
-            try:
-                with anyio.move_on_after(timeout):
-                    found[number] = await _probe(router, stream, number)
-            except RpcError as error:
-                logger.info("cannot read the start of partition %d of stream %r: %s", number, stream, error)
+    async def probe(number: int) -> None:
+        try:
+            with anyio.move_on_after(timeout):
+                found[number] = await _probe(router, stream, number)
+        except RpcError as error:
+            logger.info("cannot read the start of partition %d of stream %r: %s", number, stream, error)
 
     try:
         reported = await leader_inventories(router, stream, partitions, timeout)
@@ -100,10 +100,7 @@ async def fetch_inventories(
         reported = []
     found |= {each.partition: Inventory.decode(stream, each) for each in reported if each.next >= 0}
     of_older_servers = [each.partition for each in reported if each.next < 0]
-    waiting = iter(of_older_servers)
-    async with anyio.create_task_group() as tasks:
-        for _ in of_older_servers[:_MAX_CONCURRENT_PROBES]:
-            tasks.start_soon(probe, waiting)
+    await visit_all(probe, of_older_servers, _MAX_CONCURRENT_PROBES)
     unknown = Inventory(stream, 0, replaced=[ReplacedMessages(Cause.UNKNOWN)])
     return [found.get(number) or replace(unknown, partition=number) for number in sorted(partitions)]
 

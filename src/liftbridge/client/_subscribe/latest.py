@@ -17,12 +17,10 @@ import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.subscription import Subscription, SubscriptionSpec
-from liftbridge.client._util.background import protected
-from liftbridge.client.errors import DeadlineExceededError, LiftbridgeError, Reason
+from liftbridge.client.errors import DeadlineExceededError, Reason
 from liftbridge.client.options import Options
 from liftbridge.client.values import Message
-
-_MAX_CONCURRENT_PARTITIONS = 64
+from liftbridge.util.concurrency import visit_all
 
 
 class LatestMessageSearch:
@@ -32,9 +30,7 @@ class LatestMessageSearch:
         self._router = router
         self._options = options
         self._spec = replace(spec, start="latest", reverse=True, newest_only=True)
-        self._limiter = anyio.CapacityLimiter(_MAX_CONCURRENT_PARTITIONS)
         self._best: Message | None = None
-        self._failure: LiftbridgeError | None = None
 
     async def run(self, partition: int | None, timeout: float | None) -> Message | None:
         """Search one partition, or all. Raises the errors of subscriptions, and DeadlineExceededError."""
@@ -47,26 +43,14 @@ class LatestMessageSearch:
                 if partition is None
                 else [partition]
             )
-            async with anyio.create_task_group() as tasks:
-                for number in numbers:
-                    spec = replace(self._spec, partition=number)
-                    tasks.start_soon(protected(self._search_or_cancel), spec, tasks.cancel_scope)
-        if self._failure is not None:
-            raise self._failure
+            await visit_all(self._search, numbers)
         if limit.cancelled_caught:
             text = f"stream {stream!r} was not searched within {timeout:g} s; allow more time"
             raise DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, text)
         return self._best
 
-    async def _search_or_cancel(self, spec: SubscriptionSpec, others: anyio.CancelScope) -> None:
-        try:
-            async with self._limiter:
-                await self._search(spec)
-        except LiftbridgeError as error:
-            self._failure = self._failure or error
-            others.cancel()
-
-    async def _search(self, spec: SubscriptionSpec) -> None:
+    async def _search(self, number: int) -> None:
+        spec = replace(self._spec, partition=number)
         seconds = self._options.timeout
         async with Subscription(self._router, spec, self._options) as messages:
             while True:
