@@ -13,15 +13,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from liftbridge.admin.deferred import anyio, lc
+from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.reading.activity import events
-from liftbridge.admin.streams.contents import MAX_CONCURRENT_REQUESTS
 from liftbridge.protocol.names import ACTIVITY_STREAM, GROUP_CURSORS, RESERVED_NAMES
-from liftbridge.util.exception_groups import leaves
+from liftbridge.util.concurrency import visit_all
 
 if TYPE_CHECKING:
-    from liftbridge.client import ConsumerGroup, ConsumerPosition, GroupInfo, StreamInfo
+    from liftbridge.client import ConsumerGroup, ConsumerPosition, GroupInfo, PartitionInfo, StreamInfo
 
 _MAX_GROUPS_PER_REQUEST = 1000  # so that the ids fit into one request
 
@@ -128,27 +127,23 @@ async def _positions(
     """Return a group's position in each partition that it subscribes to or has a cursor for."""
     subscribed = {stream for each in (members or {}).values() for stream in each}
     found: list[ConsumerPosition] = []
-    limit = anyio.CapacityLimiter(MAX_CONCURRENT_REQUESTS)
 
-    async def ask(stream: str, number: int, end: int) -> None:
-        async with limit:
-            handled = await client.fetch_cursor(GROUP_CURSORS + group, stream, number)
+    async def ask(where: tuple[str, PartitionInfo]) -> None:
+        stream, partition = where
+        number, end = partition.id, partition.high_watermark
+        handled = await client.fetch_cursor(GROUP_CURSORS + group, stream, number)
         if handled >= 0:
             found.append(lc.ConsumerPosition(stream, number, handled, end, max(0, end - handled)))
         elif stream in subscribed:
             found.append(lc.ConsumerPosition(stream, number, end=end))
 
+    names = [
+        name for name in streams if name not in RESERVED_NAMES and (name in subscribed or members is None)
+    ]
     try:
-        async with anyio.create_task_group() as tasks:
-            for name, info in streams.items():
-                if name not in RESERVED_NAMES and (name in subscribed or members is None):
-                    for number, partition in info.partitions.items():
-                        tasks.start_soon(ask, info.name, number, partition.high_watermark)
-    except BaseException as error:
-        first = leaves(error)[0]
-        if not isinstance(first, (lc.NotFoundError, lc.PermissionDeniedError)):
-            raise
-        warnings.append(f"positions are not known: {first}")
+        await visit_all(ask, [(name, each) for name in names for each in streams[name].partitions.values()])
+    except (lc.NotFoundError, lc.PermissionDeniedError) as error:
+        warnings.append(f"positions are not known: {error}")
         return []
     return sorted(found, key=lambda position: (position.stream, position.partition))
 
@@ -176,6 +171,8 @@ async def delete_group(client: lc.Client, name: str) -> int:
         text = f"the positions of group {name!r} are not known: {found.incomplete}"
         raise lc.RpcError.of(lc.Reason.FAILED_PRECONDITION, text)
     stored = [each for each in group.positions if each.position is not None]
-    for each in stored:
-        await client.set_cursor(GROUP_CURSORS + name, each.stream, each.partition, -1)  # -1 means no position
+    # The offset -1 means no position.
+    await visit_all(
+        lambda each: client.set_cursor(GROUP_CURSORS + name, each.stream, each.partition, -1), stored
+    )
     return len(stored)

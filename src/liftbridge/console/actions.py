@@ -14,6 +14,7 @@ from liftbridge.admin.command_line import CommandLine, Flags, flag, switch
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.groups import delete_group
 from liftbridge.admin.publishing import republish
+from liftbridge.admin.reading.subscriptions import resume_partitions
 from liftbridge.admin.streams.erasure import erase_key
 from liftbridge.admin.values import after_offset, subject_list
 from liftbridge.console import queue_actions as queues
@@ -106,11 +107,8 @@ async def _resume(client: lc.Client, given: ActionArguments) -> Document:
     name = given.text("name")
     partitions = given.integers("partitions")
     known = (await client.stream(name)).partitions
-    for number in partitions or sorted(known):
-        if number in known and known[number].paused:
-            # A subscription can resume a partition without publishing a message.
-            async with client.subscribe(name, number, start="new", resume=True):
-                pass
+    paused = [number for number in partitions or sorted(known) if number in known and known[number].paused]
+    await resume_partitions(client, name, paused)
     return {"done": f"{sentence_start(name, partitions)} resumed"}
 
 

@@ -27,6 +27,7 @@ from liftbridge.console.message_model import MessagePosition
 from liftbridge.console.messages import MessageQuery
 from liftbridge.console.responses import to_api_error
 from liftbridge.console.tail import ACCESS_CHECK_INTERVAL, send_lines
+from liftbridge.util.concurrency import visit_all
 from liftbridge.util.time_order import in_time_order
 
 MAX_MESSAGES = 100_000
@@ -69,17 +70,21 @@ class ExportResponse:
 
     async def _write(self, send: Send) -> None:
         async with AsyncExitStack() as stack:
-            sources = {}
-            for number in self._query.partitions:
+
+            async def subscribe(number: int) -> lc.Subscription | lc.LiftbridgeError:
                 subscription = self._query.subscription(self._client, number, self._query.start)
                 try:
-                    await stack.enter_async_context(subscription)
+                    return await stack.enter_async_context(subscription)
                 except lc.LiftbridgeError as error:
-                    self._add_problem(number, error)
+                    return error
+
+            sources = {}
+            numbers = self._query.partitions
+            for number, opened in zip(numbers, await visit_all(subscribe, numbers), strict=True):
+                if isinstance(opened, lc.LiftbridgeError):
+                    self._add_problem(number, opened)
                 else:
-                    sources[number] = await stack.enter_async_context(
-                        aclosing(self._found(number, subscription))
-                    )
+                    sources[number] = await stack.enter_async_context(aclosing(self._found(number, opened)))
             uncovered = await self._query.uncovered(self._client, list(sources))
             merged = await stack.enter_async_context(
                 aclosing(in_time_order(sources, reverse=self._query.backward))

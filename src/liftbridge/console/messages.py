@@ -29,9 +29,10 @@ from liftbridge.console.message_model import (
     uncovered_documents,
 )
 from liftbridge.console.responses import ApiError, to_api_error
+from liftbridge.util.concurrency import visit_all
 
 READ_TIMEOUT = 4.0
-MAX_CONCURRENT_READS = 16
+MAX_CONCURRENT_READS = 64  # each receives up to a window of messages, even for a short page
 MAX_PARTITIONS = 500
 """The maximum number of partitions that one query may read."""
 
@@ -124,40 +125,29 @@ class _PartitionScanState:
 async def browse(client: lc.Client, query: MessageQuery) -> dict[str, object]:
     """Read a page of messages. Raises ApiError for too many partitions or an unreadable single partition."""
     query.check_partitions()
-    parts = {number: _PartitionScanState() for number in query.partitions}
-    limit = anyio.CapacityLimiter(MAX_CONCURRENT_READS)
-    async with anyio.create_task_group() as tasks:
-        deadline = anyio.current_time() + READ_TIMEOUT
-        for number, part in parts.items():
-            tasks.start_soon(_read, client, query, number, part, limit, deadline)
+    parts = {
+        number: _PartitionScanState(complete=query.start_in(number) is None) for number in query.partitions
+    }
+    with anyio.move_on_after(READ_TIMEOUT):
+        await visit_all(
+            lambda number: _read(client, query, number, parts[number]), parts, MAX_CONCURRENT_READS
+        )
     page = _merged(query, parts)
     readable = [number for number, part in parts.items() if not part.problem]
     return page | {"uncovered": await query.uncovered(client, readable)}
 
 
-async def _read(
-    client: lc.Client,
-    query: MessageQuery,
-    number: int,
-    part: _PartitionScanState,
-    limit: anyio.CapacityLimiter,
-    deadline: float,
-) -> None:
-    start = query.start_in(number)
-    if start is None:
-        part.complete = True
+async def _read(client: lc.Client, query: MessageQuery, number: int, part: _PartitionScanState) -> None:
+    if (start := query.start_in(number)) is None:
         return
-    subscription = query.subscription(client, number, start)
-    with anyio.CancelScope(deadline=deadline):
-        async with limit:
-            try:
-                async with subscription:
-                    while progress := await subscription.progress():
-                        if _take(query, part, progress):
-                            return
-            except lc.LiftbridgeError as error:
-                part.problem = str(to_api_error(error))
-            part.complete = True
+    try:
+        async with query.subscription(client, number, start) as subscription:
+            while progress := await subscription.progress():
+                if _take(query, part, progress):
+                    return
+    except lc.LiftbridgeError as error:
+        part.problem = str(to_api_error(error))
+    part.complete = True
 
 
 def _take(query: MessageQuery, part: _PartitionScanState, progress: Progress) -> bool:

@@ -15,6 +15,8 @@ from collections import deque
 from collections.abc import AsyncGenerator, Mapping
 from typing import Protocol, TypeVar
 
+from liftbridge.util.concurrency import visit_all
+
 
 class _Timestamped(Protocol):
     @property
@@ -29,14 +31,16 @@ async def in_time_order(
 ) -> AsyncGenerator[list[T], None]:
     """Merge finite message sources by time, and yield the result in batches.
 
-    `sources` yields non-empty batches for each partition, from newest to oldest if `reverse` is set.
+    `sources` yields non-empty batches for each partition, from newest to oldest if `reverse` is set. Their
+    first batches are fetched concurrently, in other tasks, so a source must not yield inside a cancel scope.
     """
     sign = -1 if reverse else 1
     next_ones: list[tuple[int, int]] = []  # time and partition of the next message of each partition
     waiting: dict[int, deque[T]] = {}
     nothing: list[T] = []
-    for number, source in sources.items():
-        if batch := await anext(source, nothing):
+    firsts = await visit_all(lambda source: anext(source, nothing), sources.values())
+    for number, batch in zip(sources, firsts, strict=True):
+        if batch:
             waiting[number] = deque(batch)
             heapq.heappush(next_ones, (sign * batch[0].timestamp, number))
     ready: list[T] = []

@@ -43,6 +43,9 @@ from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER
 from liftbridge.stream_state.description import definition_of, describe, subjects_of
 from liftbridge.stream_state.messages import stored_form
 from liftbridge.stream_state.state import export_stream, read_page, state_blocks
+from liftbridge.util.concurrency import visit_all
+
+_MAX_CONCURRENT_APPENDS = 64  # each holds an open file and a block of messages
 
 
 class LogRestorer:
@@ -117,24 +120,33 @@ class LogRestorer:
             f"stream {name} is in use, so the messages are appended with new offsets and timestamps, and "
             f"without the header {MESSAGE_ID_HEADER}, cursors, groups and queues; a new name keeps these"
         )
-        count = 0
-        for block in self._blocks((), [(source, self._logs, self._offset)]):
-            number = block.messages.partition
-            messages = [*map(api_pb2.Message.FromString, block.messages.messages)]
-            async with client.publisher(name) as publisher:
-                acks = await publisher.send_batch([_outgoing(each, number) for each in messages])
+        failures: dict[int, CommandError] = {}
+
+        async def append(partition: PartitionRecord) -> int:
+            count = 0
+            log = self._logs[partition.id]
+            for block in self._messages(source, partition, log, self._offset):
+                messages = [*map(api_pb2.Message.FromString, block.messages.messages)]
+                acks = await publisher.send_batch([_outgoing(each, partition.id) for each in messages])
                 for message, ack in zip(messages, acks, strict=True):
                     try:
                         await ack
                     except lc.LiftbridgeError as error:  # noqa: PERF203
-                        again = (
-                            f"liftbridge log restore {self._logs[number]} {name} --offset {message.offset}"
-                        )
+                        again = f"liftbridge log restore {log} {name} --offset {message.offset}"
                         status, text = explain(error) or (ExitStatus.FAILED, str(error))
                         text = f"offset {message.offset} was not stored: {text}. Continue with `{again}`"
-                        raise CommandError(text, status) from error
-            count += len(messages)
-        return count
+                        failures[partition.id] = CommandError(text, status)
+                        return count
+                count += len(messages)
+            return count
+
+        async with client.publisher(name) as publisher:
+            given = [each for each in source.partitions if each.id in self._logs]
+            counts = await visit_all(append, given, _MAX_CONCURRENT_APPENDS)
+            if failures:  # each partition is either complete, or says where to continue
+                errors = [failures[number] for number in sorted(failures)]
+                raise CommandError("; ".join(map(str, errors)), errors[0].status)
+        return sum(counts)
 
     def _find_stream(self) -> tuple[ClusterState, StreamRecord | None]:
         """Return the metadata of the data directory, and the stream if that knows it."""

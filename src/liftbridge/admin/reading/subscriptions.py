@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
+from liftbridge.util.concurrency import visit_all
 
 if TYPE_CHECKING:
     from liftbridge.client import Message, StreamInfo
@@ -30,18 +31,29 @@ def is_time(position: object) -> bool:
 
 async def newest_offsets(client: lc.Client, info: StreamInfo, partitions: Sequence[int]) -> dict[int, int]:
     """Return each partition's newest offset, or -1 if empty. Raises RpcError if a leader is down."""
-    newest = {}
-    for number in partitions:
-        partition = info.partitions.get(number)
-        if partition is None:
-            continue  # the subscription will report the missing partition
+
+    async def newest_offset(number: int) -> int:
+        partition = info.partitions[number]
         # Ask the partition's leader. If the partition is paused or the client lacks permission for that call,
         # use the offset in the stream's metadata.
         with suppress(lc.PermissionDeniedError):
             if not partition.paused:
                 partition = await client.partition(info.name, number)
-        newest[number] = partition.newest_offset
-    return newest
+        return partition.newest_offset
+
+    # The subscription will report a missing partition.
+    numbers = [number for number in partitions if number in info.partitions]
+    return dict(zip(numbers, await visit_all(newest_offset, numbers), strict=True))
+
+
+async def resume_partitions(client: lc.Client, stream: str, partitions: Sequence[int]) -> None:
+    """Resume paused partitions. A subscription can do that without publishing a message."""
+
+    async def resume(number: int) -> None:
+        async with client.subscribe(stream, number, start="new", resume=True):
+            pass
+
+    await visit_all(resume, partitions)
 
 
 async def batches(

@@ -10,18 +10,18 @@ A value that no server could provide is None here, `unknown` in a table, and nul
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from liftbridge.admin.deferred import anyio, lc
+from liftbridge.admin.deferred import lc
+from liftbridge.util.concurrency import visit_all
 
 if TYPE_CHECKING:
     from liftbridge.client import PartitionContents, PartitionInfo, Problem, StreamDescription, StreamInfo
 
 Contents: TypeAlias = "Mapping[tuple[str, int], PartitionContents]"
-
-MAX_CONCURRENT_REQUESTS = 16
 
 
 @cache
@@ -190,17 +190,10 @@ async def describe_stream(client: lc.Client, name: str) -> StreamDescription | N
 async def query_leaders(client: lc.Client, info: StreamInfo) -> StreamInfo:
     """Refresh each partition's metadata from its leader, keeping the old data where that is not possible."""
     found = dict(info.partitions)
-    limit = anyio.CapacityLimiter(MAX_CONCURRENT_REQUESTS)
 
     async def ask(number: int) -> None:
-        async with limit:
-            try:
-                found[number] = await client.partition(info.name, number)
-            except lc.RpcError:
-                return
+        with suppress(lc.RpcError):
+            found[number] = await client.partition(info.name, number)
 
-    async with anyio.create_task_group() as tasks:
-        for number, partition in info.partitions.items():
-            if not partition.paused:
-                tasks.start_soon(ask, number)
+    await visit_all(ask, [number for number, partition in info.partitions.items() if not partition.paused])
     return replace(info, partitions=found)

@@ -28,11 +28,13 @@ from liftbridge.log.files import SEGMENT_SUFFIX
 from liftbridge.log.inspect import InspectionFinding, LogInspector
 from liftbridge.log.layout import HEADER_BLOCK
 from liftbridge.log.write_ahead_file import WRITE_AHEAD_FILE
+from liftbridge.util.concurrency import visit_all
 from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
 MAX_FINDINGS = 1000  # kept per partition; further findings are only counted
 LIVE_ATTEMPTS = 3  # a running server's write can look like damage, so such a log is read again
+_MAX_CONCURRENT_COMPARISONS = 64  # each holds an open file and a window of messages
 
 
 def verify_all(options: argparse.Namespace, directory: OfflineDirectory, partitions: Sequence[Path]) -> int:
@@ -198,18 +200,26 @@ async def _compare_all(
         for (name, number), each in (await client.cluster.contents()).items()
         if each.stream_id
     }
-    for directory in partitions:
-        path = partition_directory(directory)
-        known = contents.get((path.parent.name, int(path.name)))
-        if known is None:
-            results.append(False)
-            text = f"{directory}: the cluster has no such partition, or its leader cannot be asked"
-            output.result(text, {"type": "comparison", "directory": str(directory), "known": False})
-            continue
-        name, partition = known
-        found = await compare_partition(client, directory, name, partition)
-        results.append(found.matches)
-        _print_comparison(output, directory, f"{plain(name)}/{path.name}", found)
+    finished: dict[int, tuple[str, LogComparisonResult] | None] = {}
+
+    async def compare_one(index: int) -> None:
+        path = partition_directory(partitions[index])
+        if (known := contents.get((path.parent.name, int(path.name)))) is None:
+            finished[index] = None
+        else:
+            name, partition = known
+            found = await compare_partition(client, partitions[index], name, partition)
+            finished[index] = f"{plain(name)}/{path.name}", found
+        while len(results) in finished:  # prints in the order of the directories
+            directory, result = partitions[len(results)], finished.pop(len(results))
+            results.append(result is not None and result[1].matches)
+            if result is None:
+                text = f"{directory}: the cluster has no such partition, or its leader cannot be asked"
+                output.result(text, {"type": "comparison", "directory": str(directory), "known": False})
+            else:
+                _print_comparison(output, directory, *result)
+
+    await visit_all(compare_one, range(len(partitions)), _MAX_CONCURRENT_COMPARISONS)
 
 
 def _print_comparison(output: CommandOutput, directory: Path, name: str, found: LogComparisonResult) -> None:

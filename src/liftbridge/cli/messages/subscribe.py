@@ -37,6 +37,7 @@ from liftbridge.cli.messages.formats import add_format_flags, formatter_of
 from liftbridge.cli.messages.group_member import add_group_flags, group_flags_problem, subscribe_as_member
 from liftbridge.cli.messages.positions import add_positions, check_offsets, check_positions
 from liftbridge.cli.messages.subscribe_stored import print_stored
+from liftbridge.util.concurrency import visit_all
 from liftbridge.util.progress import ProgressBar
 from liftbridge.util.time_order import in_time_order
 
@@ -115,10 +116,11 @@ async def _note_uncommitted(
     """Say if the end of a partition is not reached because its last messages are not being committed."""
     with suppress(lc.RpcError):  # the subscriptions report that
         await trio.sleep(_COMMIT_CHECK_DELAY)
-        before = [await client.partition(stream, number) for number in partitions]
+        before = await visit_all(partial(client.partition, stream), partitions)
         await trio.sleep(_COMMIT_CHECK_DELAY)
-        for each in before:
-            last = (await client.partition(stream, each.id)).high_watermark
+        after = await visit_all(partial(client.partition, stream), partitions)
+        for each, later in zip(before, after, strict=True):
+            last = later.high_watermark
             if 0 <= last < each.newest_offset:
                 output.note(
                     f"the last messages of partition {each.id} are not committed (see `liftbridge cluster "

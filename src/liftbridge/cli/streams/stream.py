@@ -15,6 +15,7 @@ from typing import Any
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import more_subjects, plain
+from liftbridge.admin.reading.subscriptions import resume_partitions
 from liftbridge.admin.streams.contents import (
     PartitionSummary,
     count_cell,
@@ -276,9 +277,7 @@ async def _resume(options: argparse.Namespace, client: lc.Client, output: Comman
             text = f"stream {options.name!r} has no partition {number}; see `liftbridge stream info`"
             raise CommandError(text, ExitStatus.NOT_FOUND)
     paused = [number for number in selected if info.partitions[number].paused]
-    for number in paused:
-        async with client.subscribe(options.name, number, start="new", resume=True):
-            pass
+    await resume_partitions(client, options.name, paused)
     text = (
         f"{_selection_text(options)} resumed"
         if paused
