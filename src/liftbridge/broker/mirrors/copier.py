@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import groupby
 
 import trio
@@ -30,6 +31,7 @@ from liftbridge._log import CopiedMessages
 from liftbridge.broker.mirrors.creation import MirrorCreator
 from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError
 from liftbridge.broker.mirrors.history import LogDivergenceCheck, SourceDivergedError, start_of
+from liftbridge.broker.mirrors.polling import MetadataPoller
 from liftbridge.broker.mirrors.sources import (
     METADATA_POLL_INTERVAL,
     RESPONSE_TIMEOUT,
@@ -77,7 +79,7 @@ class _SourceSubscription:
 
     Attributes:
         stop: the stop offset, if there is one.
-        metadata: the latest metadata from the server that it reads from.
+        poller: has the latest metadata from the server that it reads from.
         unclean_epoch: the epoch of an unclean election in the source that is not yet verified, or 0.
         gap_follows: whether the source has announced a gap. The next message then only gives the
             offset at which the source continues.
@@ -87,9 +89,8 @@ class _SourceSubscription:
     """
 
     source: MirrorSourceStreamClient
-    connection: GrpcClientConnection
     stop: int | None
-    metadata: SourceStreamMetadata
+    poller: MetadataPoller
     history: LogDivergenceCheck
     unclean_epoch: int
     gap_follows: bool = False
@@ -211,14 +212,13 @@ class MirrorMessageCopier:
             doubtful = there.uncleanEpoch > target.mirror().check_of(self._number).unclean_epoch
             history = LogDivergenceCheck(anchor, next_offset, doubtful=doubtful)
             history.check_end(end_of(there))
-            reading = _SourceSubscription(
-                source, connection, stop, metadata, history, there.uncleanEpoch * doubtful
-            )
+            poller = MetadataPoller(partial(source.metadata, connection, self._number), metadata)
+            reading = _SourceSubscription(source, stop, poller, history, there.uncleanEpoch * doubtful)
             if call is None:
                 await self._reach_stop(reading, removed=True)
             else:
                 await self._keep_start(call)
-                await self._read(reading, call, first)
+                await poller.run_beside(partial(self._read, reading, call, first))
         except RpcError as error:
             if error.reason != Reason.DELETIONS_MISSED or not target.partition.settings.log.compact:
                 raise
@@ -283,35 +283,34 @@ class MirrorMessageCopier:
         self, reading: _SourceSubscription, call: GrpcClientCall, arrived: list[bytes] | None
     ) -> None:
         """Store incoming messages until the subscription ends or has to be replaced."""
-        source = reading.source
+        poller = reading.poller
+        applied = poller.latest
         heard = trio.current_time()
-        while self._sources.has(source.source):
+        while self._sources.has(reading.source.source):
             if arrived:
                 await self._take(reading, arrived)
                 heard = trio.current_time()
-            if trio.current_time() >= reading.metadata.asked + METADATA_POLL_INTERVAL:
-                reading.metadata = await source.metadata(
-                    reading.connection, self._number, trio.current_time() - METADATA_POLL_INTERVAL
-                )
-                await self._apply_source_metadata(source, reading.metadata)
-                if trio.current_time() >= heard + IDLE_TIMEOUT and await self._is_stalled(reading):
+            while poller.latest is not applied:
+                applied = poller.latest
+                await self._apply_source_metadata(reading.source, applied)
+                if trio.current_time() >= heard + IDLE_TIMEOUT and await self._is_stalled(reading, call):
                     return
+            if poller.has_failed:
+                return
             arrived = await self._receive(reading, call)
             if arrived is None:
                 return
 
-    async def _is_stalled(self, reading: _SourceSubscription) -> bool:
-        there = reading.metadata.stream.partitions[self._number]
+    async def _is_stalled(self, reading: _SourceSubscription, call: GrpcClientCall) -> bool:
+        there = reading.poller.latest.stream.partitions[self._number]
         if reading.stop is None and there.highWatermark >= self._target.next_offset:
-            return True
+            return not call.has_unread  # a batch can take long on a narrow link that many partitions share
         return await reading.source.is_deposed(self._number, there.leader)
 
     async def _receive(self, reading: _SourceSubscription, call: GrpcClientCall) -> list[bytes] | None:
-        """Return the next messages: [] if a metadata poll is due, None if the call ended normally."""
+        """Return the next messages: [] if a metadata poll has ended, None if the call ended normally."""
         try:
-            with trio.move_on_at(
-                max(reading.metadata.asked + METADATA_POLL_INTERVAL, trio.current_time() + 0.1)
-            ):
+            with reading.poller.until_polled():
                 await self._target.wait_for_room()
                 if arrived := await call.receive():
                     return arrived
@@ -322,7 +321,7 @@ class MirrorMessageCopier:
             if error.reason == Reason.STOP_REACHED:
                 await self._reach_stop(reading, removed=False)
             elif error.reason in (Reason.END_OF_READONLY, Reason.PARTITION_PAUSED):
-                await self._apply_source_metadata(reading.source, reading.metadata)
+                await self._apply_source_metadata(reading.source, reading.poller.latest)
                 await trio.sleep(METADATA_POLL_INTERVAL)
             else:
                 raise
@@ -332,7 +331,7 @@ class MirrorMessageCopier:
     async def _reach_stop(self, reading: _SourceSubscription, *, removed: bool) -> None:
         assert reading.stop is not None, "only a subscription with a stop reaches one"
         await self._skip_to(reading, reading.stop + 1, removed=removed)
-        await self._apply_source_metadata(reading.source, reading.metadata)
+        await self._apply_source_metadata(reading.source, reading.poller.latest)
         self._caught_up = True
 
     async def _take(self, reading: _SourceSubscription, arrived: Sequence[bytes]) -> None:

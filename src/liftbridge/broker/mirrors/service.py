@@ -31,7 +31,7 @@ from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError
 from liftbridge.broker.mirrors.promotion import MirrorPromoter
 from liftbridge.broker.mirrors.sources import MirrorSourceRegistry
 from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, StateCopierDependencies
-from liftbridge.broker.mirrors.target import MirrorWriter, report
+from liftbridge.broker.mirrors.target import MirrorWriter, WriterTotals, report
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
@@ -61,7 +61,7 @@ class MirrorService(BaseServerService):
         self._tasks: dict[PartitionKey, trio.CancelScope] = {}
         self._copiers: dict[PartitionKey, trio.CancelScope] = {}
         self._changed = trio.Event()
-        self._missed = 0
+        self._totals = WriterTotals()
         self._state_copiers: dict[PartitionKey, MirrorStateCopier] = {}
         self.creation = MirrorCreator(services.config, self._controller, self._replicas, self._sources)
         ends = MirrorEndOffsetFetcher(services, self._copiers.__contains__)
@@ -163,7 +163,7 @@ class MirrorService(BaseServerService):
         return None if partition.leader_role.mirror is None else partition
 
     async def _copy(self, key: PartitionKey, partition: PartitionReplica) -> None:
-        target = MirrorWriter(partition, self._controller, self._count_missed)
+        target = MirrorWriter(partition, self._controller, self._totals)
         try:
             with trio.CancelScope() as self._copiers[key]:
                 async with trio.open_nursery() as nursery:
@@ -178,11 +178,9 @@ class MirrorService(BaseServerService):
                 report(partition, MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason).problem)
             raise
         finally:
+            target.close()
             del self._copiers[key]
             self._state_copiers.pop(key, None)
-
-    def _count_missed(self, offsets: int) -> None:
-        self._missed += offsets
 
     def problems(self) -> Iterable[ServerProblem]:
         if self._sources.failure:
@@ -218,4 +216,4 @@ class MirrorService(BaseServerService):
             largest.add(largest_lag)
         metrics.gauge("mirror_behind_seconds_max", "The longest time that any mirror is behind.", largest_age)
         text = "Offsets that the source of a mirror has removed before they were copied."
-        metrics.counter("mirror_missed_total", text, self._missed)
+        metrics.counter("mirror_missed_total", text, self._totals.missed)

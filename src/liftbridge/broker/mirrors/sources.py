@@ -2,6 +2,9 @@
 
 The sources file is reread when it changes, so new sources, addresses and credentials need no restart.
 
+Subscriptions and the polls that belong to them have connections of their own. An export that took turns with
+the backlogs of all partitions would get too little of a narrow link, and time out.
+
 Invariants:
 - A server connects only to the addresses in that file, and to those that the servers there advertise.
 - If the file becomes unusable, the previous sources stay in effect.
@@ -17,7 +20,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from ssl import SSLContext
 
@@ -38,7 +41,7 @@ from liftbridge.client.lowlevel import (
     RpcRouter,
     open_router,
 )
-from liftbridge.client.options import Options
+from liftbridge.client.options import DefaultBytes, Options
 from liftbridge.core.metadata.model import MirrorRecord
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
@@ -57,7 +60,10 @@ RESPONSE_TIMEOUT = 120.0
 # How often an idle mirror asks a second source server for the current leader, and that request's timeout.
 LEADER_CHECK_INTERVAL = 10.0
 LEADER_CHECK_TIMEOUT = 2.0
-OPTIONS = Options(timeout=5.0, connect_timeout=3.0, stream_window=2 << 20)
+OPTIONS = Options(timeout=5.0, connect_timeout=3.0)
+# A subscription's window grows from this size, within the total of its connection. It starts small because
+# hundreds of partitions may be unable to store at the same time.
+_SUBSCRIPTION_OPTIONS = replace(OPTIONS, stream_window=DefaultBytes(256 << 10))
 
 _logger = logging.getLogger("liftbridge.mirrors")
 
@@ -65,6 +71,7 @@ _logger = logging.getLogger("liftbridge.mirrors")
 @dataclass
 class _SourceConnections:
     router: RpcRouter
+    subscriptions: RpcRouter
     stack: AsyncExitStack
     compression: ResponseCompression = field(default_factory=lambda: ResponseCompression("zstd"))
     users: int = 0
@@ -166,7 +173,10 @@ class MirrorSourceRegistry:
                 router = await stack.enter_async_context(
                     open_router(source.servers, tls, credentials, OPTIONS)
                 )
-                self._links[source] = _SourceConnections(router, stack)
+                subscriptions = await stack.enter_async_context(
+                    open_router(source.servers, tls, credentials, _SUBSCRIPTION_OPTIONS)
+                )
+                self._links[source] = _SourceConnections(router, subscriptions, stack)
             link = self._links[source]
             link.users += 1
         try:
@@ -228,7 +238,8 @@ class MirrorSourceStreamClient:
 
     def __init__(self, source: MirrorSource, link: _SourceConnections, name: str, creation_ns: int) -> None:
         self.source = source
-        self.router = link.router
+        self.router = link.subscriptions
+        self._requests = link.router
         self.name = name
         self.client = Client(link.router, OPTIONS)
         self.users = 0
@@ -247,6 +258,7 @@ class MirrorSourceStreamClient:
             yield
         except LiftbridgeError as error:
             self.router.forget_after(error, self.name)
+            self._requests.forget_after(error, self.name)
             raise source_error(self.source.name, self.name, error) from error
 
     async def subscribe(

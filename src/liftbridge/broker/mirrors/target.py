@@ -5,7 +5,8 @@ mirror's position, so a new leader continues where its log ends.
 
 Invariants:
 - Nothing is appended after the leadership has ended or the metadata marks the mirror as stopped.
-- At most `UNCOMMITTED_BYTES` plus one read are uncommitted at any time.
+- A writer reads on only while the mirrors of its server have less than `MAX_UNCOMMITTED_BYTES` uncommitted, or
+  it has less than `OWN_UNCOMMITTED_BYTES` itself. Each commit makes room, so the link does not fall idle.
 
 Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_mirrored_clusters.py.
 """
@@ -13,7 +14,8 @@ Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections import deque
+from dataclasses import dataclass
 
 import trio
 
@@ -32,7 +34,9 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.stream_state.messages import MAX_OFFSET_GAP
 
-UNCOMMITTED_BYTES = 8 << 20
+MAX_UNCOMMITTED_BYTES = 32 << 20
+# With this much, a partition goes on copying beside others that cannot commit.
+OWN_UNCOMMITTED_BYTES = 1 << 20
 
 _logger = logging.getLogger("liftbridge.mirrors")
 
@@ -41,16 +45,28 @@ class CopyingStoppedError(Exception):
     """Copying must stop: the leadership has ended, or the mirror was stopped, deleted or has diverged."""
 
 
-class MirrorWriter:
-    """The writer of one locally led mirror partition.
+@dataclass
+class WriterTotals:
+    """What the writers of a server count together.
 
-    `missed` is called with the number of offsets that the source removed before they were copied.
+    Attributes:
+        uncommitted: the bytes that they have stored and not yet seen committed.
+        missed: the offsets that sources have removed before they were copied.
+    """
+
+    uncommitted: int = 0
+    missed: int = 0
+
+
+class MirrorWriter:
+    """The writer of one locally led mirror partition, which must be closed.
+
     `appended_at` is the Trio time of the last append; source metadata from before then may be outdated.
     Methods raise CopyingStoppedError, OSError, LogError and MetadataError.
     """
 
     def __init__(
-        self, partition: PartitionReplica, controller: MetadataController, missed: Callable[[int], None]
+        self, partition: PartitionReplica, controller: MetadataController, totals: WriterTotals
     ) -> None:
         leader_role = partition.leader_role
         assert leader_role is not None, partition
@@ -61,9 +77,14 @@ class MirrorWriter:
         self._data = partition.replica_log
         self._leading = leader_role
         self._controller = controller
-        self._missed = missed
+        self._totals = totals
+        self._appends: deque[tuple[int, int]] = deque()  # the last offset and the size of uncommitted ones
         self._uncommitted = 0  # bytes
         self.appended_at = trio.current_time()
+
+    def close(self) -> None:
+        self._appends.clear()
+        self._count_uncommitted(-self._uncommitted)
 
     def mirror(self) -> MirrorRecord:
         """Return the mirror's metadata, or raise CopyingStoppedError if copying must stop."""
@@ -87,12 +108,21 @@ class MirrorWriter:
         """Return the newest message, committed or not."""
         return await trio.to_thread.run_sync(_last_message, self._data.log)
 
+    def has_room(self) -> bool:
+        """Return whether little enough is uncommitted to read more messages."""
+        while self._appends and self._appends[0][0] <= self._data.high_watermark:
+            self._count_uncommitted(-self._appends.popleft()[1])
+        return self._uncommitted < OWN_UNCOMMITTED_BYTES or self._totals.uncommitted < MAX_UNCOMMITTED_BYTES
+
     async def wait_for_room(self) -> None:
-        """Wait for syncs and replication to catch up if too much data is uncommitted."""
-        if self._uncommitted >= UNCOMMITTED_BYTES:
-            await self._leading.wait_committed()
-        if self._data.high_watermark + 1 >= self.next_offset:
-            self._uncommitted = 0
+        """Wait for syncs and replication if too much is uncommitted."""
+        while not self.has_room():
+            self.mirror()
+            await self._data.waiters.wait()
+
+    def _count_uncommitted(self, size: int) -> None:
+        self._uncommitted += size
+        self._totals.uncommitted += size
 
     async def store(self, messages: CopiedMessages, start: int) -> None:
         """Append the messages that the log does not have yet. The source's log begins at `start`."""
@@ -100,7 +130,8 @@ class MirrorWriter:
             await self._begin_at(messages.offset(0), start)
             append_copies(self._leading, self._data.log, messages)
             self._data.received.record(messages.timestamp(-1))
-            self._uncommitted += messages.size
+            self._appends.append((messages.offset(-1), messages.size))
+            self._count_uncommitted(messages.size)
             self.appended_at = trio.current_time()
 
     async def skip_to(self, offset: int, start: int, *, removed: bool) -> None:
@@ -114,7 +145,7 @@ class MirrorWriter:
             append_copies(self._leading, self._data.log, copies_of(), offset)
             self.appended_at = trio.current_time()
             if removed:
-                self._missed(offset - first)
+                self._totals.missed += offset - first
                 text = "mirror %s lacks offsets %d to %d: the source removed them before they were copied"
                 _logger.warning(text, self.partition, first, offset - 1)
                 await self.record_missing(((first, offset),))

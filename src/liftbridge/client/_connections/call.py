@@ -224,6 +224,11 @@ class GrpcClientCall:
             self._wake()
 
     @property
+    def has_unread(self) -> bool:
+        """Whether responses, or a part of one, have arrived and are not read yet."""
+        return bool(self._inbound)
+
+    @property
     def is_backlogged(self) -> bool:
         """Whether the reader is so far behind that flow control may hold the server back."""
         return (len(self._inbound) - self._precredited) * 2 > self._connection.options.stream_window
