@@ -187,7 +187,7 @@ class MirrorMessageCopier:
         copied, only wait briefly."""
         target = self._target
         target.mirror()
-        connection = await source.router.leader(source.name, self._number, lasting=True)
+        connection = await source.leader(self._number)
         metadata = await source.metadata(
             connection, self._number, trio.current_time() - METADATA_POLL_INTERVAL
         )
@@ -198,7 +198,7 @@ class MirrorMessageCopier:
             # Do not subscribe: the subscription would end at once, or keep the source partition from pausing.
             await self._apply_source_metadata(source, metadata)
             await trio.sleep(METADATA_POLL_INTERVAL)
-            source.router.forget(source.name)
+            source.forget_leaders()
             return
         stop = there.highWatermark if there.highWatermark >= next_offset and not self._caught_up else None
         self._caught_up = False

@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -44,6 +45,7 @@ from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.concurrency import visit_all
 
 COPY_STATE = PeerRequest("mirrors.copy-state", BYTES, internal_pb2.MirrorStateResult)
 # How long each step waits for the leaders, and how often it polls them.
@@ -258,9 +260,8 @@ class MirrorPromoter:
             stream = self._current(stream)
             if stream.mirror is None:
                 return {}
-            for metadata in stream.partitions:
-                if metadata.paused:
-                    await self._partitions.pausing.resumed(stream.name, metadata.id)
+            paused = (metadata.id for metadata in stream.partitions if metadata.paused)
+            await visit_all(partial(self._partitions.pausing.resumed, stream.name), paused)
             ends = await self._ends.of(stream)
             is_excused = unless_refused and any(end.refused for end in ends.values())
             hindrance = _hindrance(stream, ends, {} if is_excused else goals)

@@ -23,6 +23,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, supp
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from ssl import SSLContext
+from weakref import WeakKeyDictionary
 
 import trio
 
@@ -50,6 +51,7 @@ from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.names import GAPS_HEADER
 from liftbridge.protocol.reasons import Reason
 from liftbridge.stream_state.state import ExportedStream, export_stream
+from liftbridge.util.concurrency import visit_all
 from liftbridge.util.file_watch import FileState, state_of
 
 # How often a mirror polls the source for its end offset.
@@ -238,8 +240,8 @@ class MirrorSourceStreamClient:
 
     def __init__(self, source: MirrorSource, link: _SourceConnections, name: str, creation_ns: int) -> None:
         self.source = source
-        self.router = link.subscriptions
-        self._requests = link.router
+        self._router = link.subscriptions
+        self._request_router = link.router
         self.name = name
         self.client = Client(link.router, OPTIONS)
         self.users = 0
@@ -247,7 +249,9 @@ class MirrorSourceStreamClient:
         self._creation_ns = creation_ns
         # Keyed by the connection and the id of the server that responded.
         self._cached: dict[tuple[GrpcClientConnection, str], SourceStreamMetadata] = {}
-        self._locks: dict[str, trio.Lock] = {}
+        self._locks = WeakKeyDictionary[GrpcClientConnection, trio.Lock]()
+        self._lookup: trio.Event | None = None  # exists while the leaders are being looked up
+        self._leaders_forgotten_at = -math.inf
         self._leaders_checked_at = -math.inf
         self._leaders: dict[int, str] = {}
 
@@ -257,9 +261,31 @@ class MirrorSourceStreamClient:
         try:
             yield
         except LiftbridgeError as error:
-            self.router.forget_after(error, self.name)
-            self._requests.forget_after(error, self.name)
+            self._router.forget_after(error, self.name)
+            self._request_router.forget_after(error, self.name)
             raise source_error(self.source.name, self.name, error) from error
+
+    async def leader(self, number: int) -> GrpcClientConnection:
+        """Return a connection to the leader of a partition, with room for a subscription. Raises RpcError.
+
+        The partitions share one lookup, because each response describes all of them.
+        """
+        if self._lookup is not None:
+            await self._lookup.wait()
+        elif self._router.streams.peek(self.name) is None:
+            self._lookup = trio.Event()
+            try:
+                await self._router.stream(self.name)
+            finally:
+                self._lookup.set()
+                self._lookup = None
+        return await self._router.leader(self.name, number, lasting=True)
+
+    def forget_leaders(self) -> None:
+        """Have the leaders looked up again, unless another partition has just asked for that."""
+        if trio.current_time() >= self._leaders_forgotten_at + METADATA_POLL_INTERVAL:
+            self._leaders_forgotten_at = trio.current_time()
+            self._router.forget(self.name)
 
     async def subscribe(
         self, connection: GrpcClientConnection, request: api_pb2.SubscribeRequest
@@ -289,7 +315,7 @@ class MirrorSourceStreamClient:
         The connection may lead to another server, which forwards the call. Raises RpcError, or MirrorError if
         the stream was replaced by another one of the same name.
         """
-        async with self._locks.setdefault(connection.address, trio.Lock()):
+        async with self._locks.setdefault(connection, trio.Lock()):
             known = (metadata for (via, _), metadata in self._cached.items() if via is connection)
             metadata = next(
                 (each for each in known if each.asked >= since and each.is_from_leader(number)), None
@@ -312,10 +338,10 @@ class MirrorSourceStreamClient:
     async def _ask_leader(self, connection: GrpcClientConnection, number: int) -> bytes:
         request = api_pb2.FetchMetadataRequest(streams=[self.name]).SerializeToString()
         headers = {LEADER_OF: str(number)}
-        if connection.peer.maybe_proxied and self.router.forwards:
+        if connection.peer.maybe_proxied and self._router.forwards:
             # A proxy routes each call separately, so a failure says nothing about the subscription. Retry.
             timeout = OPTIONS.keepalive_timeout
-            return await self.router.call_leader(
+            return await self._router.call_leader(
                 "FetchMetadata", request, self.name, number, timeout, headers
             )
         return await connection.unary("FetchMetadata", request, RESPONSE_TIMEOUT, headers)
@@ -340,12 +366,13 @@ class MirrorSourceStreamClient:
         the leader alone.
         """
         now = trio.current_time()
-        ends = {}
-        self.router.forget(self.name)
-        for number in (await self.router.stream(self.name)).partitions:
-            metadata = await self.metadata(await self.router.leader(self.name, number), number, now)
-            ends[number] = end_of(metadata.stream.partitions[number])
-        return ends
+
+        async def end(number: int) -> tuple[int, int]:
+            metadata = await self.metadata(await self._router.leader(self.name, number), number, now)
+            return number, end_of(metadata.stream.partitions[number])
+
+        self._router.forget(self.name)
+        return dict(await visit_all(end, (await self._router.stream(self.name)).partitions))
 
     async def is_deposed(self, partition_id: int, leader: str) -> bool:
         """Return whether another server of the source reports a different leader.
@@ -354,9 +381,9 @@ class MirrorSourceStreamClient:
         """
         if trio.current_time() >= self._leaders_checked_at + LEADER_CHECK_INTERVAL:
             self._leaders_checked_at = trio.current_time()
-            self.router.prefer_another()
+            self._router.prefer_another()
             with suppress(RpcError):  # the next check asks a different server
-                metadata = await self.router.metadata([self.name], timeout=LEADER_CHECK_TIMEOUT)
+                metadata = await self._router.metadata([self.name], timeout=LEADER_CHECK_TIMEOUT)
                 partitions = metadata.streams[self.name].partitions if self.name in metadata.streams else {}
                 self._leaders = {number: each.leader for number, each in partitions.items()}
         return self._leaders.pop(partition_id, leader) != leader

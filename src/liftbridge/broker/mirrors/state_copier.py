@@ -54,6 +54,7 @@ from liftbridge.stream_state.description import definition_of, settings_in_effec
 from liftbridge.stream_state.kinds import ConsumerStateStoreSet, erased_since, kind_of
 from liftbridge.stream_state.messages import offset_of
 from liftbridge.stream_state.state import ExportedStream, ItemKey
+from liftbridge.util.concurrency import visit_all
 
 POLL_INTERVAL = 2.0
 # The limit on polls per second for a whole server. With many mirrors, each one polls less often.
@@ -302,13 +303,12 @@ class MirrorStateCopier:
         """Catch up on erasures that the source dropped from its metadata before the mirror saw them. Return
         the number of applied erasures for each partition."""
         applied = dict(enumerate(followed.erasures))
-        for item in exported.items:
+
+        async def catch_up(item: State) -> None:
             number = item.partition
             erasures = item.erasures
-            if not item.HasField("erasures") or number not in ends:
-                continue
-            if self._target.mirror().check_of(number).divergence:
-                continue
+            if number not in ends or self._target.mirror().check_of(number).divergence:
+                return
             end = ends[number].committed
             if (missed := erasures.forgotten - applied.get(number, 0)) > 0 and end:
                 items = (each for each in exported.items if each.partition == number)
@@ -321,6 +321,8 @@ class MirrorStateCopier:
                     await self._erase_absent(source.client, stores, source.name, number, end)
             pending = (index for index, offset in enumerate(erasures.offsets) if offset >= end)
             applied[number] = erasures.forgotten + next(pending, len(erasures.offsets))
+
+        await visit_all(catch_up, (item for item in exported.items if item.HasField("erasures")))
         return tuple(applied.get(number, 0) for number in range(max(applied, default=-1) + 1))
 
     async def _erase_absent(
