@@ -49,6 +49,7 @@ def replicas_report(cause):
         (replicas_report("log_damaged"), "1 partition has damaged messages", True),
         (replicas_report("nats_refused"), "1 partition has subjects that NATS refuses", True),
         (replicas_report("ids_forgotten"), "1 partition has forgotten message ids", False),
+        (replicas_report("mirror_behind"), "mirror orders stays behind its source", False),
         (replicas_report("mirror_of_a_later_version"), "1 mirror does not copy", False),
         ({"risks": (PlacementRisk("zone_shared", "why", "", ()),)}, "why", False),
         ({"risks": (PlacementRisk("few_replicas", "why", "", ()),)}, "", False),

@@ -46,6 +46,7 @@ _MIRROR_PROBLEMS = {
     "mirror_diverged": "messages that the source has lost or deleted",
     "mirror_stopped": "stopped copying the source",
     "mirror_state_stale": "consumer state that is not copied",
+    "mirror_behind": "a lag behind the source that does not shrink",
 }
 # `--wait` ignores these problems, because waiting does not resolve them. They report past events, or are
 # caused by high load, a wrong clock, or a bug, whose fix takes a rolling restart.
@@ -320,10 +321,16 @@ def _message_problems(reports: Sequence[_Report]) -> Iterator[HealthFinding]:
 
 
 def _mirror_problems(reports: Sequence[_Report]) -> Iterator[HealthFinding]:
-    stuck = [(each, problem) for each, problem in reports if problem.cause.startswith("mirror_")]
-    count = len({partition.stream for partition, _ in stuck})
-    summary = f"{counted(count, 'mirror')} {'does' if count == 1 else 'do'} not copy"
-    for cause, group in _by_cause(stuck).items():
+    groups = _by_cause(each for each in reports if each[1].cause.startswith("mirror_"))
+    behind = sorted({plain(each.stream) for each, _ in groups.get("mirror_behind", ())})
+    stuck = {each.stream for cause in groups.keys() - {"mirror_behind"} for each, _ in groups[cause]}
+    for cause, group in groups.items():
+        if cause != "mirror_behind":
+            summary = f"{counted(len(stuck), 'mirror')} {'does' if len(stuck) == 1 else 'do'} not copy"
+        elif len(behind) == 1:
+            summary = f"mirror {behind[0]} stays behind its source"
+        else:
+            summary = f"{len(behind)} mirrors stay behind their sources"
         what = _MIRROR_PROBLEMS.get(cause, "a problem with the source")
         yield replace(_merged(f"flaw:{cause}", "warn", group, "has", "have", what), summary=summary)
 

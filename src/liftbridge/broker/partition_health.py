@@ -5,7 +5,7 @@ show the partition's `PartitionHealthProblem`, so they cannot contradict each ot
 
 No problem requires a restart unless its advice says so. A state that a user has requested is not a problem: a
 paused or read-only partition has none. Damaged offsets count as a problem even if the rest of the log works.
-So does a mirror that has stopped copying.
+So does a mirror that has stopped copying, or stays behind its source.
 
 `FAULTS` in `tests/broker/partition_faults.py` lists the known faults, what clients see during each, and what
 ends it. Add a row there for a new fault.
@@ -48,6 +48,7 @@ class PartitionProblemCause(enum.Enum):
     MIRROR_DIVERGED = "mirror_diverged"  # the source has lost or deleted messages that the mirror has
     MIRROR_STOPPED = "mirror_stopped"  # a promotion is unfinished, or the mirror cannot store messages
     MIRROR_STATE_STALE = "mirror_state_stale"  # messages are copied, but consumer state or settings are not
+    MIRROR_BEHIND = "mirror_behind"  # messages are copied, but too slowly to catch up with the source
 
 
 @dataclass(frozen=True)
@@ -87,6 +88,7 @@ class PartitionProblemCategory(enum.Enum):
     IDS = "ids"  # some message ids needed for deduplication are unknown
     MIRROR = "mirror"  # a mirror is not copying messages
     MIRROR_STATE = "mirror state"  # a mirror is not copying consumer state or settings
+    MIRROR_LAG = "mirror lag"  # a mirror is copying messages too slowly
 
 
 _BY_ERRNO = {

@@ -28,6 +28,7 @@ from liftbridge.broker.mirrors.copier import PROBLEM_DELAY, MirrorMessageCopier
 from liftbridge.broker.mirrors.creation import MirrorCreator
 from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher
 from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError
+from liftbridge.broker.mirrors.lag_monitor import MirrorLagMonitor
 from liftbridge.broker.mirrors.promotion import MirrorPromoter
 from liftbridge.broker.mirrors.sources import MirrorSourceRegistry
 from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, StateCopierDependencies
@@ -43,7 +44,7 @@ from liftbridge.stream_state.kinds import ConsumerStateStoreSet
 from liftbridge.util.containment import retrying, run_contained
 from liftbridge.util.prometheus import MetricFamilies
 
-# How often the sources file is checked for changes while there are mirrors.
+# How often the sources file is checked for changes, and the lags are sampled, while there are mirrors.
 SOURCES_POLL_INTERVAL = 2.0
 # How often to check whether a mirror partition that is not copying can start to copy.
 PARTITION_POLL_INTERVAL = 0.2
@@ -61,6 +62,7 @@ class MirrorService(BaseServerService):
         self._tasks: dict[PartitionKey, trio.CancelScope] = {}
         self._copiers: dict[PartitionKey, trio.CancelScope] = {}
         self._changed = trio.Event()
+        self._writers: set[MirrorWriter] = set()
         self._totals = WriterTotals()
         self._state_copiers: dict[PartitionKey, MirrorStateCopier] = {}
         self.creation = MirrorCreator(services.config, self._controller, self._replicas, self._sources)
@@ -96,6 +98,7 @@ class MirrorService(BaseServerService):
         self._changed.set()
 
     async def _run(self) -> None:
+        lags = MirrorLagMonitor()
         while True:
             with trio.move_on_after(
                 SOURCES_POLL_INTERVAL if self._mirrors or self._sources.failure else math.inf
@@ -103,6 +106,7 @@ class MirrorService(BaseServerService):
                 await self._changed.wait()
             self._changed = trio.Event()
             self._adjust_tasks()
+            lags.check(self._writers)
             await self._sources.refresh()
 
     def _adjust_tasks(self) -> None:
@@ -164,6 +168,7 @@ class MirrorService(BaseServerService):
 
     async def _copy(self, key: PartitionKey, partition: PartitionReplica) -> None:
         target = MirrorWriter(partition, self._controller, self._totals)
+        self._writers.add(target)
         try:
             with trio.CancelScope() as self._copiers[key]:
                 async with trio.open_nursery() as nursery:
@@ -178,6 +183,7 @@ class MirrorService(BaseServerService):
                 report(partition, MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason).problem)
             raise
         finally:
+            self._writers.remove(target)
             target.close()
             del self._copiers[key]
             self._state_copiers.pop(key, None)

@@ -5,8 +5,8 @@ mirror's position, so a new leader continues where its log ends.
 
 Invariants:
 - Nothing is appended after the leadership has ended or the metadata marks the mirror as stopped.
-- A writer reads on only while the mirrors of its server have less than `MAX_UNCOMMITTED_BYTES` uncommitted, or
-  it has less than `OWN_UNCOMMITTED_BYTES` itself. Each commit makes room, so the link does not fall idle.
+- A writer reads on only while the mirrors of its server have less than `MAX_UNCOMMITTED_BYTES` uncommitted,
+  or it has less than `OWN_UNCOMMITTED_BYTES` itself. Each commit makes room, so the link does not fall idle.
 
 Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_mirrored_clusters.py.
 """
@@ -85,11 +85,16 @@ class MirrorWriter:
     def close(self) -> None:
         self._appends.clear()
         self._count_uncommitted(-self._uncommitted)
+        self._data.problems.set(PartitionProblemCategory.MIRROR_LAG, None)
+
+    @property
+    def is_leading(self) -> bool:
+        return not (self._leading.ended or self.partition.closing or self.partition.stream.mirror is None)
 
     def mirror(self) -> MirrorRecord:
         """Return the mirror's metadata, or raise CopyingStoppedError if copying must stop."""
         stream = self._controller.state.stream_by_id(self._data.stream.stream_id)
-        if self._leading.ended or self.partition.closing or stream is None or stream.mirror is None:
+        if not self.is_leading or stream is None or stream.mirror is None:
             raise CopyingStoppedError
         if stream.mirror.stopped or stream.mirror.check_of(self.number).divergence:
             raise CopyingStoppedError
@@ -108,10 +113,14 @@ class MirrorWriter:
         """Return the newest message, committed or not."""
         return await trio.to_thread.run_sync(_last_message, self._data.log)
 
-    def has_room(self) -> bool:
-        """Return whether little enough is uncommitted to read more messages."""
+    def count_commits(self) -> None:
+        """Take what has been committed out of the totals."""
         while self._appends and self._appends[0][0] <= self._data.high_watermark:
             self._count_uncommitted(-self._appends.popleft()[1])
+
+    def has_room(self) -> bool:
+        """Return whether little enough is uncommitted to read more messages."""
+        self.count_commits()
         return self._uncommitted < OWN_UNCOMMITTED_BYTES or self._totals.uncommitted < MAX_UNCOMMITTED_BYTES
 
     async def wait_for_room(self) -> None:

@@ -62,6 +62,7 @@ _LEADER_PROBLEMS = (
     PartitionProblemCategory.IDS,
     PartitionProblemCategory.MIRROR,
     PartitionProblemCategory.MIRROR_STATE,
+    PartitionProblemCategory.MIRROR_LAG,
     PartitionProblemCategory.VALUES,
 )
 

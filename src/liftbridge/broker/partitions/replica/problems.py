@@ -96,4 +96,5 @@ class PartitionProblems:
             or own.get(PartitionProblemCategory.MIRROR)
             or self.flaw
             or own.get(PartitionProblemCategory.MIRROR_STATE)
+            or own.get(PartitionProblemCategory.MIRROR_LAG)
         )
