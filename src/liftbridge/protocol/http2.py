@@ -3,7 +3,7 @@
 purerpc's server uses h2 3.2.0, which costs 400 microseconds of CPU time per unary call (235 to receive and
 165 to respond), because every frame becomes objects and events and every header passes through several
 generators. A log server needs few frame types, so this module converts them to plain tuples and back. The
-connection classes of the client and the server keep the state.
+state of a connection is in `http2_state.py`.
 """
 
 import enum
@@ -14,6 +14,7 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DEFAULT_WINDOW = 65_535
 DEFAULT_FRAME_SIZE = 16_384
 DEFAULT_TABLE_SIZE = 4_096
+MAX_FRAME_SIZE = (1 << 24) - 1
 MAX_WINDOW = (1 << 31) - 1
 MAX_STREAM_ID = (1 << 31) - 1
 
@@ -170,7 +171,7 @@ def parse_settings(payload: Buffer) -> "list[tuple[int, int]]":
             raise Http2ConnectionFailure(
                 Http2ErrorCode.FLOW_CONTROL_ERROR, f"SETTINGS_INITIAL_WINDOW_SIZE is {value}"
             )
-        if name == SETTINGS_MAX_FRAME_SIZE and not DEFAULT_FRAME_SIZE <= value < 1 << 24:
+        if name == SETTINGS_MAX_FRAME_SIZE and not DEFAULT_FRAME_SIZE <= value <= MAX_FRAME_SIZE:
             raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, f"SETTINGS_MAX_FRAME_SIZE is {value}")
     return values
 
@@ -184,6 +185,11 @@ def parse_uint32(payload: Buffer, name: str) -> int:
         )
     value: int = _UINT32.unpack(payload)[0]
     return value
+
+
+def parse_window_update(payload: Buffer) -> int:
+    """Return the increment of a WINDOW_UPDATE frame. Raises Http2ConnectionFailure."""
+    return parse_uint32(payload, "WINDOW_UPDATE") & MAX_WINDOW
 
 
 def without_padding(flags: int, payload: Buffer) -> Buffer:

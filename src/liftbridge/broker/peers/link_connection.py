@@ -27,6 +27,13 @@ from liftbridge.net.rpc.send_queue import SendQueue
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.protocol import http2
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
+from liftbridge.protocol.http2_state import (
+    CONNECTION_FRAMES,
+    KEEPALIVE_PING,
+    Http2ConnectionState,
+    Http2Endpoint,
+    PeerSettings,
+)
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.addresses import address_text
 
@@ -70,7 +77,7 @@ class OutgoingStream(Http2MessageStream):
 Stream = TypeVar("Stream", bound=OutgoingStream)
 
 
-class LinkConnection:
+class LinkConnection(Http2Endpoint):
     """The connecting end of an HTTP/2 connection. Create it with `connect`, call `run`, and wait for `ready`.
 
     Attributes:
@@ -104,14 +111,13 @@ class LinkConnection:
             {":method": "POST", ":scheme": scheme, ":authority": address}
         )
         self._next_id = 1
-        self._receive_window = window
-        self._send_window = http2.DEFAULT_WINDOW  # of a new call, as the other end has set it
-        self._max_calls = http2.MAX_STREAM_ID
+        self._call_window = window
+        self._peer = PeerSettings()
+        self._state = Http2ConnectionState(self, self._peer, self._now)
         self._decoder = header_blocks.HeaderBlockDecoder(_LIMITS.max_header_list_size)
         self._block = bytearray()  # the header block that is arriving
         self._block_ends_call = False
-        self._is_ready = False  # whether the other end's SETTINGS have arrived
-        self._changed = trio.lowlevel.ParkingLot()
+        self._handshake_ended = trio.Event()
         self._retired_because = ""
         self._reading = trio.CancelScope()
 
@@ -150,23 +156,20 @@ class LinkConnection:
 
     async def run(self) -> None:
         """Read until the connection ends, and close the socket then or on cancellation."""
-        self._transport.output.write(
-            http2.PREFACE
-            + http2.settings(
-                {
-                    http2.SETTINGS_ENABLE_PUSH: 0,
-                    http2.SETTINGS_MAX_FRAME_SIZE: _LIMITS.max_frame_size,
-                    http2.SETTINGS_INITIAL_WINDOW_SIZE: self._receive_window,
-                }
-            )
-            + http2.window_update(0, _LIMITS.connection_window - http2.DEFAULT_WINDOW)
+        self._state.connect(
+            {
+                http2.SETTINGS_MAX_FRAME_SIZE: _LIMITS.max_frame_size,
+                http2.SETTINGS_INITIAL_WINDOW_SIZE: self._call_window,
+            }
         )
+        self._flow.write(http2.window_update(0, _LIMITS.connection_window - http2.DEFAULT_WINDOW))
         try:
             with self._reading:
                 await self._transport.read(self._on_received)
         except OSError as error:
             # With TLS 1.3, a refusal of this server's certificate arrives only after the handshake.
-            self.close(socket_errors.words(error), is_tls=socket_errors.is_tls(error) and not self._is_ready)
+            is_tls = socket_errors.is_tls(error) and not self._peer.have_arrived
+            self.close(socket_errors.words(error), is_tls=is_tls)
         except (Http2ConnectionFailure, Http2StreamFailure) as failure:
             self.close(f"the server has violated HTTP/2: {failure}")
         finally:
@@ -175,8 +178,7 @@ class LinkConnection:
 
     async def ready(self) -> None:
         """Wait for the settings of the other end. Raises LinkError and HandshakeError."""
-        while not self._is_ready and self.error is None:
-            await self._changed.park()
+        await self._handshake_ended.wait()
         if self.error is not None:
             raise self.error
 
@@ -187,7 +189,7 @@ class LinkConnection:
             self.error = _tls_error(text) if is_tls else LinkError(text)
             for stream in list(self._streams.values()):
                 self._end_call(stream, UnavailableError.of(Reason.UNAVAILABLE, str(self.error)))
-            self._changed.unpark_all()
+            self._handshake_ended.set()
             self._reading.cancel()
 
     def retire(self, reason: str = "another one has replaced it") -> None:
@@ -198,14 +200,14 @@ class LinkConnection:
 
     def ping(self) -> None:
         """Ask for a sign of life, which shows in `last_received`."""
-        self._transport.output.write_urgent(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
+        self._transport.output.write_urgent(KEEPALIVE_PING)
 
     # Calls.
 
     def has_room(self, max_calls: int) -> bool:
         """Return whether the connection takes a new call, and has fewer than `max_calls` open ones."""
         # One is left spare, because the other end counts a call until its handler has returned.
-        limit = min(max_calls, max(self._max_calls - 1, 1))
+        limit = min(max_calls, max(self._peer.max_calls - 1, 1))
         return self.error is None and not self._retired_because and len(self._streams) < limit
 
     @property
@@ -217,7 +219,7 @@ class LinkConnection:
     ) -> Stream:
         """Begin a call on an open connection. The caller enforces `timeout`, which is only announced."""
         stream = self._streams[self._next_id] = kind(self._flow, self._next_id, self, path)
-        stream.open_windows(self._send_window, self._receive_window)
+        stream.open_windows(self._peer.call_window, self._call_window)
         block = self._head + header_blocks.method_headers(path, timeout) + _literals(metadata)
         self._flow.write(http2.frame(http2.HEADERS, http2.END_HEADERS, stream.id, block))
         self._next_id += 2
@@ -245,7 +247,7 @@ class LinkConnection:
 
     def _on_received(self, data: memoryview) -> bool:
         self.last_received = self._now()
-        if not self._is_ready:
+        if not self._peer.have_arrived:
             self._check_protocol(bytes(data[:8]))
         if self.error is None:
             for kind, flags, stream_id, payload in self._frames.frames(data):
@@ -253,8 +255,8 @@ class LinkConnection:
                     raise Http2ConnectionFailure(
                         Http2ErrorCode.PROTOCOL_ERROR, "a header block is interrupted"
                     )
-                if stream_id == 0:
-                    self._on_connection_frame(kind, flags, payload)
+                if not stream_id or kind in CONNECTION_FRAMES:
+                    self._state.on_frame(kind, flags, stream_id, payload)
                 elif kind in (http2.HEADERS, http2.CONTINUATION):
                     self._on_header_frame(kind, flags, stream_id, payload)
                 else:
@@ -267,40 +269,13 @@ class LinkConnection:
         elif other := socket_errors.other_protocol(start):
             self.close(other)
 
-    def _on_connection_frame(self, kind: int, flags: int, payload: http2.Buffer) -> None:
-        if kind == http2.SETTINGS and not flags & http2.ACK:
-            for name, value in http2.parse_settings(payload):
-                if name == http2.SETTINGS_MAX_FRAME_SIZE:
-                    self._flow.frame_size = value
-                elif name == http2.SETTINGS_INITIAL_WINDOW_SIZE:
-                    for stream in self._streams.values():
-                        stream.grow_window(value - self._send_window)
-                    self._send_window = value
-                elif name == http2.SETTINGS_MAX_CONCURRENT_STREAMS:
-                    self._max_calls = value
-            self._transport.output.write(http2.SETTINGS_ACK)
-            self._is_ready = True
-            self._changed.unpark_all()
-        elif kind == http2.PING and not flags & http2.ACK:
-            self._transport.output.write_urgent(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
-        elif kind == http2.WINDOW_UPDATE:
-            self._flow.send_window += _increment(payload)
-            self.send_queue.pass_on()
-        elif kind == http2.GOAWAY:
-            last_accepted = http2.parse_uint32(payload[:4], "GOAWAY") & http2.MAX_STREAM_ID
-            reason = bytes(payload[8:]).decode("utf-8", "replace") or "no reason given"
-            self.retire(reason)
-            for stream in [stream for stream in self._streams.values() if stream.id > last_accepted]:
-                text = f"{self.address} takes no calls: {reason}"
-                self._end_call(stream, UnavailableError.of(Reason.UNAVAILABLE, text))
-
     def _on_stream_frame(self, kind: int, flags: int, stream_id: int, payload: http2.Buffer) -> None:
         if kind == http2.DATA:
             self._frames.window -= len(payload)
         if (stream := self._streams.get(stream_id)) is None:
             return  # the call was cancelled
         if kind == http2.WINDOW_UPDATE:
-            stream.grow_window(_increment(payload))
+            stream.grow_window(http2.parse_window_update(payload))
         elif kind == http2.DATA:
             stream.feed(bytes(http2.without_padding(flags, payload)), len(payload))
             if flags & http2.END_STREAM:
@@ -336,13 +311,34 @@ class LinkConnection:
         head = stream.leading or stream.trailing
         self._end_call(stream, header_blocks.status_error(head, stream.trailing, streaming=True))
 
+    # Called by `Http2ConnectionState`.
+
+    def write_control(self, frames: bytes, *, is_urgent: bool) -> None:
+        if is_urgent:
+            self._transport.output.write_urgent(frames)
+        else:
+            self._transport.output.write(frames)
+
+    def on_settings(self, window_change: int) -> None:
+        self._flow.frame_size = self._peer.frame_size
+        for stream in self._streams.values():
+            stream.grow_window(window_change)
+        self._handshake_ended.set()
+
+    def grow_send_window(self, increment: int) -> int:
+        self._flow.send_window += increment
+        self.send_queue.pass_on()
+        return self._flow.send_window
+
+    def on_goaway(self, last_stream_id: int, reason: str) -> None:
+        self.retire(reason)
+        for stream in [stream for stream in self._streams.values() if stream.id > last_stream_id]:
+            text = f"{self.address} takes no calls: {reason}"
+            self._end_call(stream, UnavailableError.of(Reason.UNAVAILABLE, text))
+
 
 def _literals(headers: Mapping[str, str]) -> bytes:
     return b"".join(http2.literal(name, value) for name, value in headers.items())
-
-
-def _increment(payload: http2.Buffer) -> int:
-    return http2.parse_uint32(payload, "WINDOW_UPDATE") & http2.MAX_WINDOW
 
 
 def _too_long(length: int) -> NoReturn:

@@ -1,8 +1,8 @@
 """One HTTP/2 connection to a server, for Trio and asyncio: its lifecycle, and which calls are open on it.
 
 `call.py` is one call, and `transport.py` moves the bytes. `frame_writer.py` and `frame_reader.py` convert
-between the two, within the limits of `peer_settings.py`. `keepalive.py` and `deadlines.py` are the tasks that
-give calls up. docs/internals/data-path.md explains why purerpc's client is not used.
+between the two, with the state in `protocol/http2_state.py`. `keepalive.py` and `deadlines.py` are the tasks
+that give calls up. docs/internals/data-path.md explains why purerpc's client is not used.
 
 Invariants:
 - When the connection is lost, every call on it fails with `UnavailableError`.
@@ -23,11 +23,10 @@ from liftbridge.client._connections.call import LONG_LIVED_METHODS, NO_METADATA,
 from liftbridge.client._connections.compression import ConnectionCompression
 from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._connections.deadlines import CallDeadlines, OverdueCallError
-from liftbridge.client._connections.frame_reader import FrameReader, preface
+from liftbridge.client._connections.frame_reader import MAX_FRAME_SIZE, FrameReader
 from liftbridge.client._connections.frame_writer import FrameWriter
 from liftbridge.client._connections.header_blocks import NO_TABLE, method_headers
 from liftbridge.client._connections.keepalive import Keepalive
-from liftbridge.client._connections.peer_settings import PeerSettings
 from liftbridge.client._connections.silence import MIN_UNANSWERED, ConnectionActivity, response_limit
 from liftbridge.client._connections.socket_errors import connect_error, is_tls, words
 from liftbridge.client._connections.transport import ByteTransport, SocketTransport, connect_socket
@@ -49,6 +48,7 @@ from liftbridge.protocol.grpc_compression import COMPRESSION_METADATA
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.heartbeats import HEARTBEAT_HEADER, heartbeat_header
 from liftbridge.protocol.http2 import Http2ConnectionFailure
+from liftbridge.protocol.http2_state import PeerSettings
 from liftbridge.protocol.http2_windows import CallWindow, ConnectionWindow
 from liftbridge.protocol.names import DELAYS_HEADER, SUBSCRIBE_METHODS
 from liftbridge.util.addresses import split_address
@@ -72,7 +72,7 @@ class GrpcClientConnection:
     ) -> None:
         self.address = address
         self.options = options
-        self.peer = PeerSettings()
+        self.peer = PeerSettings(MAX_FRAME_SIZE)
         self.receive_window = ConnectionWindow(options.stream_window)
         self.lost: str | None = None
         """The reason why the connection was closed, or None while it is open."""
@@ -107,7 +107,7 @@ class GrpcClientConnection:
 
     async def run(self) -> None:
         """Serve the connection until it is lost or closed. Server errors fail the calls, not this method."""
-        self.writer.write(preface(self.options.stream_window) + self.receive_window.open(self.now()))
+        self._reader.send_preface()
         try:
             with self._scope:
                 async with anyio.create_task_group() as tasks:

@@ -6,15 +6,14 @@ Its methods are callbacks of the transport, and may run outside a task.
 from __future__ import annotations
 
 import math
-import struct
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Protocol
 
 from liftbridge.client._connections.call import LONG_LIVED_METHODS, GrpcClientCall
 from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._connections.frame_writer import FrameWriter
 from liftbridge.client._connections.header_blocks import HeaderBlockDecoder, is_grpc, status_error
-from liftbridge.client._connections.peer_settings import MAX_FRAME_SIZE, PeerSettings
 from liftbridge.client._connections.proxies import reset_error
 from liftbridge.client._connections.silence import ConnectionActivity
 from liftbridge.client._connections.socket_errors import ONLY_TLS, is_alert, other_protocol
@@ -33,28 +32,25 @@ from liftbridge.client.options import Options
 from liftbridge.protocol import http2
 from liftbridge.protocol.heartbeats import HEARTBEAT_HEADER, heartbeat_interval
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
-from liftbridge.protocol.http2_windows import WINDOW_PING, ConnectionWindow
+from liftbridge.protocol.http2_state import (
+    CONNECTION_FRAMES,
+    Http2ConnectionState,
+    Http2Endpoint,
+    PeerSettings,
+)
+from liftbridge.protocol.http2_windows import ConnectionWindow
 from liftbridge.protocol.names import SUBSCRIBE_METHODS
 
+MAX_FRAME_SIZE = 256 * 1024
+"""The largest frame that the client accepts or sends."""
+
 _MAX_HEADER_BLOCK = 64 * 1024
-_LENGTH = struct.Struct(">L")
 
 _STATUS_OF_RESET: dict[int, StatusCode] = {
     Http2ErrorCode.REFUSED_STREAM: StatusCode.UNAVAILABLE,
     Http2ErrorCode.CANCEL: StatusCode.CANCELLED,
     Http2ErrorCode.ENHANCE_YOUR_CALM: StatusCode.RESOURCE_EXHAUSTED,
 }
-
-
-def preface(stream_window: int) -> bytes:
-    """Return the first bytes of a connection, which announce what the client is able to receive."""
-    settings = {
-        http2.SETTINGS_ENABLE_PUSH: 0,
-        http2.SETTINGS_INITIAL_WINDOW_SIZE: stream_window,
-        http2.SETTINGS_MAX_FRAME_SIZE: MAX_FRAME_SIZE,
-        http2.SETTINGS_MAX_HEADER_LIST_SIZE: _MAX_HEADER_BLOCK,
-    }
-    return http2.PREFACE + http2.settings(settings)
 
 
 class ReaderOwner(Protocol):
@@ -73,7 +69,7 @@ class ReaderOwner(Protocol):
     def fail_handshake(self, error: UnavailableError) -> None: ...
 
 
-class FrameReader:
+class FrameReader(Http2Endpoint):
     """Handles the frames of one connection. `calls` are its open calls by id."""
 
     def __init__(
@@ -96,17 +92,25 @@ class FrameReader:
         self._block_call = 0
         self._block_flags = 0
         self._window = connection.receive_window
+        self._state = Http2ConnectionState(self, self._peer, self._now, self._window)
         self._handlers: dict[int, Callable[[int, int, http2.Buffer], None]] = {
             http2.DATA: self._on_data,
             http2.HEADERS: self._on_headers,
             http2.RST_STREAM: self._on_rst_stream,
-            http2.SETTINGS: self._on_settings,
-            http2.PUSH_PROMISE: self._on_push_promise,
-            http2.PING: self._on_ping,
-            http2.GOAWAY: self._on_goaway,
             http2.WINDOW_UPDATE: self._on_window_update,
             http2.CONTINUATION: self._on_continuation,
+            **{kind: partial(self._state.on_frame, kind) for kind in CONNECTION_FRAMES},
         }
+
+    def send_preface(self) -> None:
+        """Announce what the client is able to receive."""
+        self._state.connect(
+            {
+                http2.SETTINGS_INITIAL_WINDOW_SIZE: self._connection.options.stream_window,
+                http2.SETTINGS_MAX_FRAME_SIZE: MAX_FRAME_SIZE,
+                http2.SETTINGS_MAX_HEADER_LIST_SIZE: _MAX_HEADER_BLOCK,
+            }
+        )
 
     def on_received(self, received: bytes) -> None:
         """Handle the frames that these bytes complete. Raises Http2ConnectionFailure."""
@@ -208,50 +212,32 @@ class FrameReader:
             text = f"the server at {self._connection.address} has reset the call ({name})"
             call.end(from_status(status, text, may_have_run=not refused, reason=status.name))
 
-    def _on_settings(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
-        if flags & http2.ACK:
-            self._window.on_settings_ack(self._now())
-            return
-        window = self._peer.call_window
-        self._peer.update(dict(http2.parse_settings(payload)))
+    def _on_window_update(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
+        if not call_id:
+            self._state.on_frame(http2.WINDOW_UPDATE, flags, call_id, payload)
+        elif (call := self._calls.get(call_id)) is not None:
+            call.send_window += http2.parse_window_update(payload)
+            self._writer.unblocked.wake()
+
+    # Called by `Http2ConnectionState`.
+
+    def write_control(self, frames: bytes, *, is_urgent: bool) -> None:
+        self._writer.write(frames)
+
+    def on_settings(self, window_change: int) -> None:
         for call in self._calls.values():
-            call.send_window += self._peer.call_window - window
-        self._writer.write(http2.SETTINGS_ACK)
+            call.send_window += window_change
         self._connection.on_settings()
         self._writer.unblocked.wake()
 
-    def _on_push_promise(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
-        raise Http2ConnectionFailure(
-            Http2ErrorCode.PROTOCOL_ERROR, "received a PUSH_PROMISE frame, although push is disabled"
-        )
-
-    def _on_ping(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
-        if len(payload) != 8:
-            raise Http2ConnectionFailure(
-                Http2ErrorCode.FRAME_SIZE_ERROR, f"received a PING of {len(payload)} bytes, not 8"
-            )
-        if not flags & http2.ACK:
-            self._peer.allows_pings = self._peer.allows_pings or payload == http2.LIVE_PING
-            self._writer.write(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
-        elif payload == WINDOW_PING:
-            if frames := self._window.on_probe_answer(self._now()):
-                self._writer.write(frames)
-        elif payload == PROBE_PING:
-            self._writer.uplink.on_answer(self._now())
-
-    def _on_goaway(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
-        if len(payload) < 8:
-            raise Http2ConnectionFailure(
-                Http2ErrorCode.FRAME_SIZE_ERROR, f"received a GOAWAY of only {len(payload)} bytes"
-            )
-        last = _LENGTH.unpack_from(payload)[0] & http2.MAX_STREAM_ID
-        text = bytes(payload[8:]).decode("utf-8", "replace") or "no reason given"
-        self._connection.on_goaway(last, text)
-
-    def _on_window_update(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
-        increment = http2.parse_uint32(payload, "WINDOW_UPDATE") & http2.MAX_WINDOW
-        if not call_id:
-            self._writer.window += increment
-        elif (call := self._calls.get(call_id)) is not None:
-            call.send_window += increment
+    def grow_send_window(self, increment: int) -> int:
+        self._writer.window += increment
         self._writer.unblocked.wake()
+        return self._writer.window
+
+    def on_goaway(self, last_stream_id: int, reason: str) -> None:
+        self._connection.on_goaway(last_stream_id, reason)
+
+    def on_ping_ack(self, payload: bytes) -> None:
+        if payload == PROBE_PING:
+            self._writer.uplink.on_answer(self._now())

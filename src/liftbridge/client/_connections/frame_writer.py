@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import math
 
-from liftbridge.client._connections.peer_settings import PeerSettings
 from liftbridge.client._connections.silence import ConnectionActivity
 from liftbridge.client._connections.transport import ByteTransport
 from liftbridge.client._connections.uplink import PROBE_PING, Uplink, Upload
 from liftbridge.client._util.background import current_clock
 from liftbridge.protocol import http2
 from liftbridge.protocol.http2 import Http2ErrorCode
+from liftbridge.protocol.http2_state import PeerSettings
 from liftbridge.util.wakeup import Wakeup
 
 

@@ -12,7 +12,6 @@ import anyio
 
 from liftbridge.client._connections.call import LONG_LIVED_METHODS, GrpcClientCall
 from liftbridge.client._connections.frame_writer import FrameWriter
-from liftbridge.client._connections.peer_settings import PeerSettings
 from liftbridge.client._connections.silence import (
     BUSY_BYTES,
     ConnectionActivity,
@@ -21,7 +20,7 @@ from liftbridge.client._connections.silence import (
 )
 from liftbridge.client.errors import Reason
 from liftbridge.client.options import Options
-from liftbridge.protocol import http2
+from liftbridge.protocol.http2_state import KEEPALIVE_PING, PeerSettings
 
 # grpc-go closes a connection after more than two PINGs that are less than five minutes apart.
 _GRPC_GO_PING_INTERVAL = 310.0
@@ -73,7 +72,7 @@ class Keepalive:
             elif pinged_after is None:
                 if seconds + tick >= self.ping_interval:  # the tick in which data arrived was not counted
                     pinged_after = seconds
-                    self._writer.write(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
+                    self._writer.write(KEEPALIVE_PING)
             elif seconds >= pinged_after + options.keepalive_timeout:
                 return
 

@@ -28,6 +28,13 @@ from liftbridge.native._wire import ConnectionFlowControl, Http2FrameReader
 from liftbridge.net.sockets import SocketConnection, wait_sent
 from liftbridge.protocol import http2
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
+from liftbridge.protocol.http2_state import (
+    CONNECTION_FRAMES,
+    KEEPALIVE_PING,
+    Http2ConnectionState,
+    Http2Endpoint,
+    PeerSettings,
+)
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import report_failure
 
@@ -72,7 +79,7 @@ class _Delayed:
     ended: bool = False
 
 
-class GrpcServerConnection:
+class GrpcServerConnection(Http2Endpoint):
     """The server side of one HTTP/2 connection from a gRPC client."""
 
     def __init__(
@@ -120,7 +127,7 @@ class GrpcServerConnection:
         self._header_stream = 0
         self._header_flags = 0
         self._continuations = 0
-        self._peer_initial_window = http2.DEFAULT_WINDOW
+        self._settings = PeerSettings()
         self._no_table_due = False
         self._preface = http2.PREFACE  # the part of the preface that has not arrived yet
         self.read_cycle = transport.read_cycle
@@ -143,18 +150,16 @@ class GrpcServerConnection:
         self._calls: trio.Nursery | None = None
         self._timeouts = ConnectionTimeouts(limits)
         self._now = trio.lowlevel.current_clock().current_time  # faster than `trio.current_time`
+        self._state = Http2ConnectionState(self, self._settings, self._now)
         self._broken = False
-        self._handlers = {
+        self._handlers: dict[int, Callable[[int, int, http2.Buffer], None]] = {
             http2.DATA: self._on_data,
             http2.HEADERS: self._on_headers,
             http2.PRIORITY: self._on_priority,
             http2.RST_STREAM: self._on_rst_stream,
-            http2.SETTINGS: self._on_settings,
-            http2.PUSH_PROMISE: self._on_push_promise,
-            http2.PING: self._on_ping,
-            http2.GOAWAY: self._on_goaway,
             http2.WINDOW_UPDATE: self._on_window_update,
             http2.CONTINUATION: self._on_continuation,
+            **{kind: partial(self._on_connection_frame, kind) for kind in CONNECTION_FRAMES},
         }
 
     @property
@@ -316,7 +321,7 @@ class GrpcServerConnection:
         self._read_scope.cancel()
 
     def _ping(self) -> None:
-        self._writer.write_urgent(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
+        self._writer.write_urgent(KEEPALIVE_PING)
 
     def _answer_probe_later(self) -> None:
         # The deadline is rounded so that one wakeup answers the probes of all connections.
@@ -538,7 +543,7 @@ class GrpcServerConnection:
         """Send the response of a call that has no stream. Returns False if flow control does not allow it."""
         flow = self.flow
         size = len(data)
-        if size > self._peer_initial_window or size > flow.frame_size or size > flow.send_room():
+        if size > self._settings.call_window or size > flow.frame_size or size > flow.send_room():
             return False
         flow.respond(stream_id, self.header_prefix() + headers.RESPONSE_HEADERS, data, headers.TRAILERS_OK)
         if not self._streams:
@@ -549,7 +554,7 @@ class GrpcServerConnection:
         self, stream_id: int, head: headers.ParsedRequestHeaders, *, ended: bool
     ) -> Http2ServerStream:
         """Create the stream of a call that began without one."""
-        stream = Http2ServerStream(self.flow, stream_id, self, head, self._peer_initial_window)
+        stream = Http2ServerStream(self.flow, stream_id, self, head, self._settings.call_window)
         stream.ended = ended
         self._streams[stream_id] = stream
         self._timeouts.idle_since = None
@@ -567,7 +572,7 @@ class GrpcServerConnection:
             raise Http2StreamFailure(stream_id, Http2ErrorCode.REFUSED_STREAM, _SHUTTING_DOWN)
         if len(self._streams) >= self.limits.max_concurrent_streams:
             raise Http2StreamFailure(stream_id, Http2ErrorCode.REFUSED_STREAM, "too many concurrent streams")
-        stream = Http2ServerStream(self.flow, stream_id, self, head, self._peer_initial_window)
+        stream = Http2ServerStream(self.flow, stream_id, self, head, self._settings.call_window)
         stream.ended = last
         if head.refusal is not None:
             stream.refuse(head.refusal.status, head.refusal.http_status)
@@ -643,68 +648,15 @@ class GrpcServerConnection:
         stream.ended = True
         stream.abort(None)
 
-    def _on_settings(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
-        if stream_id:
-            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, f"SETTINGS for stream {stream_id}")
+    def _on_connection_frame(self, kind: int, flags: int, stream_id: int, payload: http2.Buffer) -> None:
         self._floods.count_control_frame()
-        if flags & http2.ACK:
-            if payload:
-                raise Http2ConnectionFailure(
-                    Http2ErrorCode.FRAME_SIZE_ERROR, "a SETTINGS ACK must have no payload"
-                )
-            self.flow.on_settings_ack()
-            return
-        self._timeouts.has_settings = True
-        for name, value in http2.parse_settings(payload):
-            if name == http2.SETTINGS_MAX_FRAME_SIZE:
-                self.flow.frame_size = value
-            elif name == http2.SETTINGS_HEADER_TABLE_SIZE:
-                self._no_table_due = self._no_table_due or value < http2.DEFAULT_TABLE_SIZE
-            elif name == http2.SETTINGS_INITIAL_WINDOW_SIZE:
-                self._change_windows(value - self._peer_initial_window)
-                self._peer_initial_window = value
-        # Bypass `flow.write`, which would count the ack as a response and so reset the flood detector.
-        self._writer.write(http2.SETTINGS_ACK)
-
-    def _change_windows(self, change: int) -> None:
-        try:
-            for stream in self._streams.values():
-                stream.grow_window(change)
-        except Http2StreamFailure as failure:
-            raise Http2ConnectionFailure(failure.code, str(failure)) from None
-
-    def _on_push_promise(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
-        raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "a client must not push")
-
-    def _on_ping(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
-        if stream_id:
-            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, f"PING for stream {stream_id}")
-        if len(payload) != 8:
-            raise Http2ConnectionFailure(Http2ErrorCode.FRAME_SIZE_ERROR, f"a PING of {len(payload)} bytes")
-        self._floods.count_control_frame()
-        if not flags & http2.ACK:
-            self._writer.write_urgent(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
-        elif self._goaway_reason and payload == _GOAWAY_PING:
-            self._send_final_goaway()
-
-    def _on_goaway(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
-        if stream_id:
-            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, f"GOAWAY for stream {stream_id}")
-        # The client opens no more streams. Its running calls continue until it closes the connection.
-        self._floods.count_control_frame()
+        self._state.on_frame(kind, flags, stream_id, payload)
 
     def _on_window_update(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
-        increment = http2.parse_uint32(payload, "WINDOW_UPDATE") & http2.MAX_WINDOW
+        increment = http2.parse_window_update(payload)
         self._floods.count_window_update(increment)
         if not stream_id:
-            self.flow.send_window += increment
-            if not increment:
-                raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE by 0")
-            if self.flow.send_window > http2.MAX_WINDOW:
-                raise Http2ConnectionFailure(
-                    Http2ErrorCode.FLOW_CONTROL_ERROR, "the connection's window overflows"
-                )
-            self.send_queue.pass_on()
+            self._state.on_frame(http2.WINDOW_UPDATE, flags, stream_id, payload)
             return
         self._check_not_idle(stream_id, "WINDOW_UPDATE")
         if not increment:
@@ -718,6 +670,40 @@ class GrpcServerConnection:
             raise Http2ConnectionFailure(
                 Http2ErrorCode.PROTOCOL_ERROR, f"{frame} for idle stream {stream_id}"
             )
+
+    # Called by `Http2ConnectionState`.
+
+    def write_control(self, frames: bytes, *, is_urgent: bool) -> None:
+        # Bypass `flow.write`, which would count an ack as a response and so reset the flood detector.
+        if is_urgent:
+            self._writer.write_urgent(frames)
+        else:
+            self._writer.write(frames)
+
+    def on_settings(self, window_change: int) -> None:
+        self._timeouts.has_settings = True
+        self.flow.frame_size = self._settings.frame_size
+        self._no_table_due = self._settings.has_small_table
+        try:
+            for stream in self._streams.values() if window_change else ():
+                stream.grow_window(window_change)
+        except Http2StreamFailure as failure:
+            raise Http2ConnectionFailure(failure.code, str(failure)) from None
+
+    def grow_send_window(self, increment: int) -> int:
+        self.flow.send_window += increment
+        self.send_queue.pass_on()
+        return self.flow.send_window
+
+    def on_goaway(self, last_stream_id: int, reason: str) -> None:
+        """Do nothing: the client's running calls continue until it closes the connection."""
+
+    def on_settings_ack(self) -> None:
+        self.flow.on_settings_ack()
+
+    def on_ping_ack(self, payload: bytes) -> None:
+        if self._goaway_reason and payload == _GOAWAY_PING:
+            self._send_final_goaway()
 
 
 def _too_long(limits: RpcLimits, length: int) -> NoReturn:
