@@ -4,7 +4,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from virtual_cluster.calls import create
+from virtual_cluster.calls import create, described
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet
 from virtual_cluster.steps import STREAM, until
@@ -21,6 +21,10 @@ async def form_with_backlog(cluster, size, partitions=1):
     await form_quiet(cluster, {"cursors.stream.partitions": 1}, size=1)
     await create("s1", partitions=partitions)
     await create("s1", LIVE)
+    await fill(cluster, size, partitions)
+
+
+async def fill(cluster, size, partitions=1):
     async with cluster.client() as client, client.publisher(STREAM) as publisher:
         for number in range(size // len(VALUE)):
             await publisher.send(VALUE, partition=number // 8 % partitions)
@@ -53,6 +57,21 @@ async def test_reader_fills_a_long_link(cluster, kind):
     async with cluster.client() as client, reading(client, kind) as messages:
         await read(messages, 20 * MIB)
         assert await read(messages, 20 * MIB) > 0.9 * 30 * MIB
+
+
+@scenario
+async def test_relay_fills_a_long_link_between_servers(cluster):
+    await form_quiet(cluster)
+    await create("s1")
+    leader = (await described("s1")).leader
+    relay = cluster.others(leader)[-1]
+    await fill(cluster, 48 * MIB)
+    cluster.network.link(relay, [leader], 0.15, 30 * MIB)
+    for name in cluster.others(relay):
+        cluster.network.refuse("client", name)
+    async with cluster.client(relay) as client, reading(client, "subscription") as messages:
+        await read(messages, 24 * MIB)
+        assert await read(messages, 24 * MIB) > 0.9 * 30 * MIB
 
 
 @scenario

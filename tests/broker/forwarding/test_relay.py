@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from liftbridge.broker.forwarding.relay import MAX_WINDOW, ResponseRelay
+from liftbridge.broker.forwarding.relay import BUSY_WINDOW, ResponseRelay
 from liftbridge.broker.forwarding.upstreams import INITIAL_WINDOW, ForwardedCall
 from liftbridge.broker.peers.link_connection import LinkConnection
 from liftbridge.client.errors import RpcError, StatusCode
@@ -14,6 +14,7 @@ from liftbridge.net.rpc import RawGrpcService, RpcLimits, RpcServer, rpc_error
 from liftbridge.net.rpc.budget import BufferBudget
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.grpc_messages import PREFIX, message_frame, split_messages
+from liftbridge.protocol.http2_windows import ConnectionWindow
 from liftbridge.protocol.reasons import Reason
 
 HOST = "127.0.0.1"
@@ -29,7 +30,7 @@ class Reader:
     """The sink and the outlet of a relay, which record what they get."""
 
     def __init__(self):
-        self.room = MAX_WINDOW
+        self.room = BUSY_WINDOW
         self.accepts = True
         self.gate = trio.Event()
         self.gate.set()
@@ -64,6 +65,7 @@ class Upstream:
         self.read_cycle = ReadCycle()
         service = RawGrpcService("test", {"Read": self._serve}, 1024)
         self.server = RpcServer([service], limits=limits, read_cycle=self.read_cycle)
+        self.in_flight = ConnectionWindow(INITIAL_WINDOW)
         self.serving = 0
         self._accepted, self._commands = trio.open_memory_channel(100)
 
@@ -82,6 +84,7 @@ class Upstream:
     async def relay(self, reader):
         """Begin a call that `reader` reads. Return it, and the channel for what the server is to send."""
         call = self.connection.call(ForwardedCall, "/test/Read", {})
+        call.in_flight = self.in_flight
         request = SimpleNamespace(outlet=SimpleNamespace(connection=self))
 
         async def run():
@@ -106,7 +109,7 @@ async def connected(**limits):
             await nursery.start(upstream.server.serve, listeners)
             port = listeners[0].socket.getsockname()[1]
             upstream.connection = await LinkConnection.connect(
-                HOST, port, None, upstream.read_cycle, window=INITIAL_WINDOW
+                HOST, port, None, upstream.read_cycle, window=INITIAL_WINDOW, in_flight=upstream.in_flight
             )
             nursery.start_soon(upstream.connection.run)
             await upstream.connection.ready()
@@ -138,7 +141,7 @@ async def test_declined_messages_go_to_the_sink_and_later_ones_wait_for_it(chang
         call, commands = await upstream.relay(reader := Reader())
         vars(reader).update(change, gate=trio.Event())
         await deliver(commands, reader, SMALL)
-        vars(reader).update(room=MAX_WINDOW, accepts=True)
+        vars(reader).update(room=BUSY_WINDOW, accepts=True)
         commands.send_nowait(SMALL)
         await until(lambda: call.waiting)
         assert reader.paths == ["sink"]
@@ -158,12 +161,13 @@ async def test_stalled_reader_holds_only_its_window_and_delays_no_other_call():
         await until(lambda: not call.receive_window)
         _, others = await upstream.relay(reader := Reader())
         await deliver(others, reader, SMALL)
-        assert len(stalled.data) + call.waiting <= INITIAL_WINDOW + upstream.budget.reserved <= MAX_WINDOW
+        assert len(stalled.data) + call.waiting <= INITIAL_WINDOW + upstream.budget.reserved
+        assert INITIAL_WINDOW + upstream.budget.reserved <= BUSY_WINDOW + upstream.in_flight.growth
         stalled.gate.set()
         await until(lambda: stalled.data == backlog)
 
 
-@pytest.mark.parametrize(("max_unsent", "is_whole"), [(4 * MAX_WINDOW, True), (1, False)])
+@pytest.mark.parametrize(("max_unsent", "is_whole"), [(4 * BUSY_WINDOW, True), (1, False)])
 async def test_large_message_is_passed_in_parts_only_without_a_reservation(max_unsent, is_whole):
     async with connected(max_unsent=max_unsent) as upstream:
         _, commands = await upstream.relay(reader := Reader())

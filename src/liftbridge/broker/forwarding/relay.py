@@ -3,7 +3,7 @@
 The responsible server can send only what the call's flow-control window allows, and the window is replenished
 only for bytes that the client's connection has taken. It starts small, grows with reservations from the
 budget while the call is busy, and shrinks when little arrives. Without a reservation, a call continues more
-slowly.
+slowly. Beyond `BUSY_WINDOW`, it grows by the rule of `protocol/http2_windows.py`, as a far client's does.
 
 Whole messages are passed on in the read cycle that receives them. The call's task continues when the client
 has no room for them, when a message does not fit into the window, and when the call ends.
@@ -26,8 +26,10 @@ from typing import Protocol
 from liftbridge.broker.forwarding.upstreams import INITIAL_WINDOW, ForwardedCall
 from liftbridge.net.rpc import EncodedGrpcMessages, Metadata, NonblockingResponseSender, RpcRequest
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
+from liftbridge.protocol.http2_windows import CallWindow
 
-MAX_WINDOW = 2 * 1024 * 1024
+# The window that any busy call may have, so that even its largest responses are passed on whole.
+BUSY_WINDOW = 2 * 1024 * 1024
 # A call that receives this much at once is busy. It is also the smallest update of a window.
 _BUSY_BYTES = INITIAL_WINDOW // 4
 
@@ -50,6 +52,7 @@ class ResponseRelay:
         "_credit",
         "_failure",
         "_is_busy",
+        "_limit",
         "_message_rest",
         "_request",
         "_window",
@@ -60,6 +63,7 @@ class ResponseRelay:
         self._call = call
         self._budget = request.outlet.connection.budget
         self._window = INITIAL_WINDOW
+        self._limit = CallWindow(call.in_flight, BUSY_WINDOW)
         self._credit = INITIAL_WINDOW  # what the other server could still send at the last `_adjust_window`
         self._message_rest = 0  # the unsent bytes of a message that is being passed on in parts
         self._is_busy = False
@@ -70,6 +74,7 @@ class ResponseRelay:
 
     def __exit__(self, *_: object) -> None:
         self._budget.release(self._window - INITIAL_WINDOW)
+        self._limit.close()
 
     async def unary(self) -> EncodedGrpcMessages:
         """Relay the only response, and return what the handler has yet to send of it."""
@@ -158,10 +163,13 @@ class ResponseRelay:
         credit = call.receive_window
         if received := self._credit - credit:
             self._is_busy = received >= _BUSY_BYTES or not credit
-        if self._is_busy:
-            self._window += self._budget.reserve(min(received, MAX_WINDOW - self._window))
+            if self._is_busy or self._limit.size > BUSY_WINDOW:
+                self._limit.on_consumed(received, call.connection.last_received)
+        limit = self._limit.size if self._is_busy else INITIAL_WINDOW
+        if (growth := min(received, limit - self._window)) > 0:
+            self._window += self._budget.reserve(growth, is_large=self._window >= BUSY_WINDOW)
         free = self._window - call.waiting - credit
-        if not self._is_busy and (surplus := min(free, self._window - INITIAL_WINDOW)):
+        if (surplus := min(free, self._window - limit)) > 0:
             self._budget.release(surplus)
             self._window -= surplus
             free -= surplus

@@ -3,7 +3,7 @@
 They count as client connections at the other end, are opened on demand, and are shared by the calls of all
 clients. HTTP/2 gives each call its own window, so a client that does not read stalls only its own call. They
 use the code of the links in `broker/peers` but are separate from them, so that readers delay neither
-consensus nor replication.
+consensus nor replication. Each has one adaptive window for what is in flight (`protocol/http2_windows.py`).
 
 Invariant: a connection carries calls only after the handshake of `broker/peers` has verified that the other
 end is the expected server of this cluster. Tokens and keys are therefore never sent to anyone else.
@@ -37,6 +37,7 @@ from liftbridge.net.rpc import CallContext
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_compression import COMPRESSION_METADATA
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
+from liftbridge.protocol.http2_windows import ConnectionWindow
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.addresses import split_address
 from liftbridge.util.containment import run_contained
@@ -53,9 +54,15 @@ _LARGEST_MESSAGE = (1 << 32) - 1
 
 
 class ForwardedCall(OutgoingStream):
-    """A call whose reader controls the receive window, and takes the responses as bytes."""
+    """A call whose reader controls the receive window, and takes the responses as bytes.
 
-    __slots__ = ("_handle",)
+    Attributes:
+        in_flight: the window of its connection, which whoever begins the call sets.
+    """
+
+    __slots__ = ("_handle", "in_flight")
+
+    in_flight: ConnectionWindow
 
     async def send_requests(self, frames: bytes | bytearray | memoryview, *, last: bool = False) -> None:
         """Send whole messages, or drop them if the call has ended. `check_status` then reports why."""
@@ -120,6 +127,7 @@ class _UpstreamConnection:
     """A verified connection, with the number of its cancelled calls."""
 
     connection: LinkConnection
+    in_flight: ConnectionWindow
     key: str
     cancelled: int = 0
 
@@ -155,6 +163,7 @@ class UpstreamConnectionPool:
         if encoding:
             metadata |= {COMPRESSION_METADATA: encoding, "grpc-accept-encoding": encoding}
         call = upstream.connection.call(ForwardedCall, context.method, metadata, timeout)
+        call.in_flight = upstream.in_flight
         try:
             yield call
         finally:
@@ -211,8 +220,9 @@ class UpstreamConnectionPool:
 
     async def _dial(self, server: str, address: str) -> _UpstreamConnection:
         endpoint = split_address(address)
+        in_flight = ConnectionWindow(INITIAL_WINDOW)
         connection = await LinkConnection.connect(
-            *endpoint, self._tls, self._read_cycle, window=INITIAL_WINDOW
+            *endpoint, self._tls, self._read_cycle, window=INITIAL_WINDOW, in_flight=in_flight
         )
         self._tasks.start_soon(
             run_contained, "forwarding", partial(self._run, connection), f"server {server}"
@@ -222,7 +232,7 @@ class UpstreamConnectionPool:
                 await self._verify(server, endpoint, connection)
                 # The server's forwarding key changes when it restarts. Fetch it after connecting, so that an
                 # open connection never has a stale key.
-                return _UpstreamConnection(connection, await self._key_of(server))
+                return _UpstreamConnection(connection, in_flight, await self._key_of(server))
         except BaseException:
             connection.close("the handshake has failed")
             raise

@@ -34,6 +34,7 @@ from liftbridge.protocol.http2_state import (
     Http2Endpoint,
     PeerSettings,
 )
+from liftbridge.protocol.http2_windows import ConnectionWindow
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.addresses import address_text
 
@@ -85,8 +86,16 @@ class LinkConnection(Http2Endpoint):
         last_received: when the last byte arrived, on Trio's clock.
     """
 
-    def __init__(self, transport: SocketConnection, address: str, window: int, write_buffer: int) -> None:
+    def __init__(
+        self,
+        transport: SocketConnection,
+        address: str,
+        window: int,
+        write_buffer: int,
+        in_flight: ConnectionWindow | None,
+    ) -> None:
         self.address = address
+        self._in_flight = in_flight
         self.read_cycle = transport.read_cycle
         self.error: LinkError | HandshakeError | None = None
         self._transport = transport
@@ -113,7 +122,7 @@ class LinkConnection(Http2Endpoint):
         self._next_id = 1
         self._call_window = window
         self._peer = PeerSettings()
-        self._state = Http2ConnectionState(self, self._peer, self._now)
+        self._state = Http2ConnectionState(self, self._peer, self._now, in_flight)
         self._decoder = header_blocks.HeaderBlockDecoder(_LIMITS.max_header_list_size)
         self._block = bytearray()  # the header block that is arriving
         self._block_ends_call = False
@@ -131,8 +140,11 @@ class LinkConnection(Http2Endpoint):
         *,
         window: int,
         write_buffer: int = _LIMITS.write_buffer,
+        in_flight: ConnectionWindow | None = None,
     ) -> LinkConnection:
         """Connect to a server. Each call begins with the receive window `window`.
+
+        `in_flight` limits what the server sends for all calls. A link, which limits that itself, has none.
 
         Raises LinkError and HandshakeError.
         """
@@ -152,7 +164,7 @@ class LinkConnection(Http2Endpoint):
         except (OSError, ValueError) as error:  # ValueError: an invalid host name
             failure = _tls_error if socket_errors.is_tls(error) else LinkError
             raise failure(f"{failed}: {socket_errors.words(error)}") from error
-        return cls(transport, address, window, write_buffer)
+        return cls(transport, address, window, write_buffer, in_flight)
 
     async def run(self) -> None:
         """Read until the connection ends, and close the socket then or on cancellation."""
@@ -162,7 +174,8 @@ class LinkConnection(Http2Endpoint):
                 http2.SETTINGS_INITIAL_WINDOW_SIZE: self._call_window,
             }
         )
-        self._flow.write(http2.window_update(0, _LIMITS.connection_window - http2.DEFAULT_WINDOW))
+        if self._in_flight is None:
+            self._flow.write(http2.window_update(0, _LIMITS.connection_window - http2.DEFAULT_WINDOW))
         try:
             with self._reading:
                 await self._transport.read(self._on_received)
@@ -246,7 +259,10 @@ class LinkConnection(Http2Endpoint):
     # Frames.
 
     def _on_received(self, data: memoryview) -> bool:
-        self.last_received = self._now()
+        now = self._now()
+        if self._in_flight is not None:
+            self._in_flight.on_read(len(data), now - self.last_received)
+        self.last_received = now
         if not self._peer.have_arrived:
             self._check_protocol(bytes(data[:8]))
         if self.error is None:
@@ -256,12 +272,21 @@ class LinkConnection(Http2Endpoint):
                         Http2ErrorCode.PROTOCOL_ERROR, "a header block is interrupted"
                     )
                 if not stream_id or kind in CONNECTION_FRAMES:
+                    self._count_data()
                     self._state.on_frame(kind, flags, stream_id, payload)
                 elif kind in (http2.HEADERS, http2.CONTINUATION):
                     self._on_header_frame(kind, flags, stream_id, payload)
                 else:
                     self._on_stream_frame(kind, flags, stream_id, payload)
+            self._count_data()
         return self.error is None
+
+    def _count_data(self) -> None:
+        """Charge the DATA that has arrived to `_in_flight`, so that `_flow` never has a window to renew."""
+        if self._in_flight is not None and (size := _LIMITS.connection_window - self._frames.window):
+            self._frames.window += size
+            if frames := self._in_flight.on_data(size, self.last_received):
+                self.write_control(frames, is_urgent=True)
 
     def _check_protocol(self, start: bytes) -> None:
         if socket_errors.is_alert(start):

@@ -62,9 +62,13 @@ class BufferBudget(RequestBudget):
         self.dropped = 0
         self.compressors = Compressors()
 
-    def reserve(self, size: int) -> int:
-        """Reserve up to `size` bytes for the window of a forwarded call, and return how many were free."""
-        granted = min(size, self._max_reserved - self.reserved)
+    def reserve(self, size: int, *, is_large: bool = False) -> int:
+        """Reserve up to `size` bytes for the window of a forwarded call, and return how many were free.
+
+        A window that `is_large` already leaves half of the budget to the others.
+        """
+        limit = self._max_reserved // 2 if is_large else self._max_reserved
+        granted = max(min(size, limit - self.reserved), 0)
         self.reserved += granted
         return granted
 
