@@ -1,7 +1,8 @@
 """A model of NATS: one server, or a cluster of three with routes between them.
 
 It has wildcards, queue groups, headers, `echo`, the status "no responders", `max_subscriptions` and
-traces, but no logins, lame duck mode or limits for slow consumers. It reports that it has no leaf nodes.
+traces, but no logins or lame duck mode. It reports that it has no leaf nodes. Its buffers have no limits, so
+a subscriber stalls publishers only if `add_slow_subscriber` has made it.
 
 Invariants:
 - A command that the model lacks fails the run, and is never ignored.
@@ -31,6 +32,11 @@ ROUTE_LATENCIES = (0, 0.001, 0.005)  # seconds, in addition to the delay of the 
 # The ranges of seconds until a started server has a route, and until a route to a silent one is closed.
 ROUTE_OPENING = (0.02, 0.3)
 ROUTE_TIMEOUT = (60, 90)
+# A client's connection sleeps this long before each delivery to a slow subscriber, up to a limit for each
+# read. Routes never sleep. See `stalledWait` in server/client.go of nats-server.
+STALL_SECONDS = 0.002
+MAX_STALLS_PER_READ = 5
+READ_BYTES = 65536
 
 Subscription = tuple[list[bytes], bytes]  # the pattern and the queue group
 
@@ -48,11 +54,19 @@ class NatsClient:
     output: trio.MemorySendChannel
     options: dict[str, Any] = field(default_factory=dict)
     subscriptions: dict[bytes, Subscription] = field(default_factory=dict)
+    stalls: int = 0  # how many deliveries to slow subscribers it has caused in the current read
 
     def deliver(self, subject: bytes, sid: bytes, reply: list[bytes], header_size: int, body: bytes) -> None:
         sizes = b"%d %d" % (header_size, len(body)) if header_size else b"%d" % len(body)
         line = b" ".join([b"HMSG" if header_size else b"MSG", subject, sid, *reply, sizes])
         self.output.send_nowait(line + b"\r\n" + body + b"\r\n")
+
+
+class SlowSubscriber(NatsClient):
+    """A client whose buffer in NATS stays three quarters full."""
+
+    def deliver(self, subject: bytes, sid: bytes, reply: list[bytes], header_size: int, body: bytes) -> None:
+        pass
 
 
 class Message(NamedTuple):
@@ -174,14 +188,29 @@ class Nats:
             tasks.start_soon(write)
             buffer = bytearray()
             with suppress(trio.BrokenResourceError):
-                async for data in stream:
+                while data := await stream.receive_some(READ_BYTES):
                     buffer += data
+                    client.stalls = slept = 0
                     while used := self._command(client, buffer):
                         del buffer[:used]
-            self._clients.remove(client)
-            for sid in list(client.subscriptions):
-                self._unsubscribe(client, sid)
+                        if due := min(client.stalls, MAX_STALLS_PER_READ) - slept:
+                            slept += due
+                            await trio.sleep(due * STALL_SECONDS)
+            self._remove(client)
             tasks.cancel_scope.cancel()
+
+    def _remove(self, client: NatsClient) -> None:
+        self._clients.remove(client)
+        for sid in list(client.subscriptions):
+            self._unsubscribe(client, sid)
+
+    def add_slow_subscriber(self, subject: str) -> None:
+        self._clients.append(client := SlowSubscriber(trio.open_memory_channel(0)[0]))
+        self._subscribe(client, b"1", (subject.encode().split(b"."), b""))
+
+    def remove_slow_subscribers(self) -> None:
+        for client in [each for each in self._clients if isinstance(each, SlowSubscriber)]:
+            self._remove(client)
 
     def _command(self, client: NatsClient, buffer: bytearray) -> int:
         """Run the first command in the buffer. Return its length, or 0 if it is incomplete."""
@@ -261,6 +290,8 @@ class Nats:
             else:
                 client, sid = member
                 client.deliver(message.subject, sid, message.reply, message.header_size, message.body)
+                if sender is not None and isinstance(client, SlowSubscriber):
+                    sender.stalls += 1
         chosen = {queue: [world.delays.choice(each)] if queue else each for queue, each in remote.items()}
         for hop, route in enumerate(self.routes.values(), 1):
             if forwarded := {queue for queue, routes in chosen.items() if route in routes}:
@@ -313,6 +344,17 @@ class NatsCluster:
 
     def is_healthy(self, name: str) -> bool:
         return not self.outages[name] or self.outages[name][-1][1] <= world.now()
+
+    def add_slow_subscriber(self, subject: str) -> None:
+        """Give each running server a subscriber that stalls the clients which publish to a subject there."""
+        world.log(f"a subscriber of {subject} falls behind")
+        for server in self._servers.values():
+            server.add_slow_subscriber(subject)
+
+    def remove_slow_subscribers(self) -> None:
+        world.log("the slow subscribers are disconnected")
+        for server in self._servers.values():
+            server.remove_slow_subscribers()
 
     def freeze(self, name: str) -> None:
         """Act like SIGSTOP. The others go on sending messages to it until their routes time out."""

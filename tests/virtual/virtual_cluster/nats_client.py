@@ -23,9 +23,9 @@ class NatsConnection:
         self._stream = stream
         self._buffer = bytearray()
 
-    async def publish(self, subject: str, message: Any) -> None:
+    async def publish(self, subject: str, message: Any, *, repeated: int = 1) -> None:
         data = ENVELOPE + b"\0" + message.SerializeToString()
-        await self._stream.send_all(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(data), data))
+        await self._stream.send_all(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(data), data) * repeated)
 
     async def receive(self) -> bytes:
         """Return the content of the next envelope."""
