@@ -107,6 +107,24 @@ class ReceiveCounters:
     def __init__(self, total: ReceiveCounters | None = None) -> None: ...
     def rates_by_source(self, now: float) -> tuple[float, float, float]: ...
 
+class NatsPacerBase:
+    is_active: bool
+    def count_written(self, size: int) -> int: ...
+    def mark(self, size: int) -> None: ...
+
+@final
+class WaitingCommands:
+    size: Final[int]
+    is_finished: Final[bool]
+    def __init__(self, upstream: SendBuffer, commands: bytes) -> None: ...
+    def send(self, limit: int) -> tuple[int, int]: ...
+
+@final
+class WaitingPart:
+    size: Final[int]
+    is_finished: Final[bool]
+    def send(self, limit: int) -> tuple[int, int]: ...
+
 class NatsRepublishQueueBase:
     waiters: dict[PartAppender, None]
     is_urgent: bool
@@ -118,7 +136,11 @@ class NatsRepublishQueueBase:
     repeated: Final[int]
     dropped: Final[int]
     def __init__(
-        self, read_cycle: ReadCycle, upstream: SendBuffer, clock: Callable[[], float] = ...
+        self,
+        read_cycle: ReadCycle,
+        upstream: SendBuffer,
+        clock: Callable[[], float] = ...,
+        pacer: NatsPacerBase | None = None,
     ) -> None: ...
     def send(self) -> int: ...
     def confirm(self, size: int, count: int) -> None: ...
@@ -126,6 +148,12 @@ class NatsRepublishQueueBase:
     def lose(self) -> None: ...
     @abstractmethod
     def wake(self) -> None: ...
+    @abstractmethod
+    def add_waiting_part(self, stream: str, part: WaitingPart) -> bool: ...
+    @abstractmethod
+    def add_waiting_messages(self, stream: str, commands: WaitingCommands) -> None: ...
+    @abstractmethod
+    def has_backlog(self, stream: str) -> bool: ...
 
 class StandbyMode(IntEnum):
     STANDBY_FOLLOW = 0
@@ -407,7 +435,7 @@ class IngestLink(Protocol):
 
 @type_check_only
 class AckConnection(Protocol):
-    """`NatsConnection` in net/nats/connection.py, as the one that sends acks."""
+    """`StreamAckSender` in broker/partitions/nats/acks.py."""
 
     def enqueue(self, data: bytes) -> object: ...
 
@@ -779,6 +807,11 @@ class LaneNotEmpty(PublishWait):
     def resume(self) -> None: ...
 
 @final
+class NatsBacklog(PublishWait):
+    paced_as: Final[str]
+    def resume(self) -> None: ...
+
+@final
 class QuotaExceeded(PublishWait):
     charge: Final[tuple[TokenBucketQuotaBase, str, int]]
     def resume(self) -> None: ...
@@ -824,7 +857,7 @@ class PublishCall(InlineRequestHandler):
     published: Final[bool]
     stream: Final[str]
     def use_subject(
-        self, subject: bytes, plain_recorders: Sequence[tuple[PlainNatsRoute, int]] = ()
+        self, subject: bytes, plain_recorders: Sequence[tuple[PlainNatsRoute, int]] = (), paced_as: str = ...
     ) -> None: ...
     def feed(self, frames: Buffer) -> int: ...
     def restrict(

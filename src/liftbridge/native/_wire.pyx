@@ -60,6 +60,7 @@ include "wire/poll.pxi"
 include "wire/http2.pxi"
 include "wire/stream.pxi"
 # From NATS to the log
+include "wire/pacing.pxi"
 include "wire/direct.pxi"
 include "wire/nats.pxi"
 include "wire/incoming.pxi"

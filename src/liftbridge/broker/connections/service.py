@@ -134,6 +134,8 @@ class ConnectionService(BaseServerService):
         for connection in self._to_nats:
             self.tasks.start_soon(connection.run)
         self.tasks.start_soon(retrying, "nats", self.publishes.payload_limit.run)
+        for paced, other in ((self.acks, self.publishes), (self.publishes, self.acks)):
+            self.tasks.start_soon(retrying, "nats", partial(paced.pacer.run, other.responds))
         listeners, host = await listen(self._config)
         self.bound = listeners[0].socket.getsockname()[:2]
         await self.tasks.start(self.rpc.serve, listeners)

@@ -32,6 +32,7 @@ from liftbridge.broker.partitions.maintenance.jobs import MaintenanceJobs
 from liftbridge.broker.partitions.maintenance.long_delays import RetentionMaxAgeCache
 from liftbridge.broker.partitions.metrics import ReplicaMetrics
 from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
+from liftbridge.broker.partitions.nats.held_back import held_back_problems
 from liftbridge.broker.partitions.nats.ingest import IngestConnection
 from liftbridge.broker.partitions.nats.nats_ack_streams import NatsAckSubjectLookup
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
@@ -47,6 +48,7 @@ from liftbridge.broker.partitions.runner import ReplicaNursery
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.broker.time_slices import BurstLogger
+from liftbridge.net.nats.backlog import Traffic
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
@@ -159,14 +161,17 @@ class PartitionService(BaseServerService):
     async def stop(self) -> None:
         await self.replicas.stop()
         await self._recorder.flush()
+        self._acks.pacer.send_waiting(Traffic.ACKS)
         with trio.move_on_after(LAST_ACKS_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._acks.drain)
-                nursery.start_soon(self.publisher.copies.drain)
+                nursery.start_soon(self.publisher.drain)
 
     def problems(self) -> Iterable[ServerProblem]:
         if self._progress.reason and self._progress.replicas:
             yield ServerProblem("filling", str(self._progress))
+        pacers = (self.publisher.connection.pacer, self._acks.pacer)
+        yield from held_back_problems([backlog for pacer in pacers for backlog in pacer.held_back()])
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         self._metrics.add_to(metrics)

@@ -140,7 +140,9 @@ class UnaryPublishHandler:
         pipeline = call.pipeline
         pipeline.silent = not request.context.has_deadline and pipeline.kind is _UNARY
         if subject:
-            pipeline.use_subject(subject.encode(), self._publisher.paths.plain_recorders(subject))
+            paths = self._publisher.paths
+            paced_as = next(iter(paths.recorders(subject)), "")
+            pipeline.use_subject(subject.encode(), paths.plain_recorders(subject), paced_as)
         with ExitStack() as cleanup:
             cleanup.callback(call.close)
             wait = partial(self._wait, call, message, request, cleanup)

@@ -21,12 +21,14 @@ from liftbridge.native._wire import (
     CallBacklog,
     LaneNotEmpty,
     MetadataUnconfirmed,
+    NatsBacklog,
     Part,
     PartitionNotReady,
     PayloadLimitUnchecked,
     ProducerUnplaced,
     WindowFull,
 )
+from liftbridge.net.nats.backlog import Traffic
 from liftbridge.protocol.error_texts import with_advice
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
@@ -70,6 +72,10 @@ class PublishWaiter:
                 wait.resume()
             case LaneNotEmpty():
                 await wait_finished(wait.parts)
+                wait.resume()
+            case NatsBacklog():
+                pacer = self._partitions.publisher.connection.pacer
+                await pacer.wait_backlog_sent(Traffic.MESSAGES, wait.paced_as)
                 wait.resume()
 
     async def wait_or_fail(self, call: TaskCall, connection: object) -> None:

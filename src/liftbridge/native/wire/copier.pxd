@@ -13,6 +13,12 @@ cdef class InterestWatcherBase:
     cdef int charge(self, int64_t size) except -1
 
 
+# How far the copies of a part have been queued.
+cdef struct CopyPosition:
+    uint32_t index  # of the next entry
+    size_t offset  # of that entry, from the first one
+
+
 cdef class PartitionCopier:
     cdef NatsRepublishQueueBase copies
     cdef InterestWatcherBase watcher
@@ -43,6 +49,12 @@ cdef class PartitionCopier:
     cdef bint hold(self, const PartHeader* header, const uint8_t* body, owner) except -1
     cdef int send(self, ReceivedPart part, const uint8_t* body) except -1
     cpdef int send_held(self) except -1
+    # Queue the copies from `position` on, until they reach `max_bytes`, and advance it. `part` is None if it is too
+    # late to refuse a message.
+    cdef int queue_from(
+        self, const PartHeader* header, const uint8_t* body, ReceivedPart part, CopyPosition* position,
+        size_t max_bytes,
+    ) except -1
 
     # Internal to this part:
     cdef list take_held(self, Py_ssize_t count)

@@ -116,8 +116,9 @@ cdef class PartitionCopier:
     # -- what NATS accepts
 
     cdef bint is_accepted(self, const PartHeader* header, const uint8_t* body) except -1:
+        # An active pacer limits the copies of each stream, so that those of one cannot make all others wait.
         return (
-            not (self.copies.is_overdue() or self.copies.is_full())
+            not (self.copies.is_overdue() or (self.copies.is_full() and not self.copies.pacer.is_active))
             and self.accepted_generation == self.copies.generation
             and largest_envelope(header, body) <= self.accepted_size + SIZE_TOLERANCE
         )
@@ -191,13 +192,20 @@ cdef class PartitionCopier:
         return 0
 
     cdef int queue(self, const PartHeader* header, const uint8_t* body, ReceivedPart part) except -1:
-        """Encode the copies of a part. `part` is None if it is too late to refuse a message."""
-        cdef const PartEntry* entry = <const PartEntry*> (body + header.inbox_length)
-        cdef size_t size, limit = self.copies.upstream.max_message
+        cdef CopyPosition position = CopyPosition(0, 0)
+        self.queue_from(header, body, part, &position, <size_t> -1)
+        return self.copies.send_soon()
+
+    cdef int queue_from(
+        self, const PartHeader* header, const uint8_t* body, ReceivedPart part, CopyPosition* position,
+        size_t max_bytes,
+    ) except -1:
+        cdef const uint8_t* first = body + header.inbox_length
+        cdef const PartEntry* entry = <const PartEntry*> (first + position.offset)
+        cdef size_t size, start = self.copies.data.length, limit = self.copies.upstream.max_message
         cdef DecodedRequest request
         cdef EnvelopeLayout layout
-        cdef uint32_t index
-        for index in range(header.count):
+        while position.index < header.count and self.copies.data.length - start < max_bytes:
             if entry.size and decode_entry(self.route, self.subject, header, body, entry, &request, &layout):
                 size = measure_copy(&request, self.route, &layout, limit)
                 if size <= limit:
@@ -207,9 +215,11 @@ cdef class PartitionCopier:
                 elif part is None:
                     self.copies.dropped += 1
                 else:
-                    part.refuse(index, too_large_for_nats(size, limit))
+                    part.refuse(position.index, too_large_for_nats(size, limit))
             entry = next_entry(entry)
-        return self.copies.send_soon()
+            position.index += 1
+            position.offset = <const uint8_t*> entry - first
+        return 0
 
 
 cdef inline int64_t held_size(HeldPart held) noexcept:

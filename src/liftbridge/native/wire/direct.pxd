@@ -16,6 +16,7 @@ cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept no
 cdef class NatsRepublishQueueBase:
     cdef ReadCycle read_cycle
     cdef SendBuffer upstream
+    cdef NatsPacerBase pacer
     cdef object flush  # `send_due`, bound once, so that a read cycle schedules it only once
     cdef ByteBuffer data
     cdef size_t sent

@@ -7,7 +7,7 @@
 #    8, 8     a producer id and a sequence number, with which other streams deduplicate a resent copy
 #    4        the number of earlier copies that may arrive again
 #
-# Uses: bytes, envelope, read_cycle
+# Uses: bytes, envelope, read_cycle, pacing
 
 cdef enum:
     UNCONFIRMED_LIMIT = 8388608
@@ -42,9 +42,13 @@ cdef class NatsRepublishQueueBase:
     (broker/partitions/nats/nats_copies.py) asks for the confirmations.
     """
 
-    def __init__(self, ReadCycle read_cycle not None, SendBuffer upstream not None, clock=time.monotonic):
+    def __init__(
+        self, ReadCycle read_cycle not None, SendBuffer upstream not None, clock=time.monotonic,
+        NatsPacerBase pacer=None,
+    ):
         self.read_cycle = read_cycle
         self.upstream = upstream
+        self.pacer = NatsPacerBase() if pacer is None else pacer
         self.clock = clock
         self.overdue_at = INFINITY
         self.waiters = {}
@@ -110,6 +114,7 @@ cdef class NatsRepublishQueueBase:
             if self.sent == 0:
                 self.drop_larger(self.upstream.max_message)
             self.upstream.send(self.data.data + self.sent, self.data.length - self.sent)
+            self.pacer.count_written(self.data.length - self.sent)
             self.sent = self.data.length
         return 0
 
@@ -142,19 +147,13 @@ cdef class NatsRepublishQueueBase:
         close the connection on every attempt to send one."""
         cdef uint8_t* p = self.data.data
         cdef uint8_t* end = p + self.data.length
-        cdef uint8_t* line_end
-        cdef uint8_t* digits
         cdef uint64_t length = 0
         cdef size_t size
         if self.data.length <= limit:
             return
         self.data.length = 0
         while p < end:
-            line_end = digits = <uint8_t*> memchr(p, 13, end - p)
-            while (digits - 1)[0] != 32:
-                digits -= 1
-            get_decimal(digits, line_end - digits, &length)
-            size = line_end - p + length + 4
+            size = publish_command_size(p, end, &length)
             if length > limit:
                 self.count -= 1
                 self.dropped += 1
@@ -165,4 +164,18 @@ cdef class NatsRepublishQueueBase:
 
     def wake(self) -> None:
         """Handle that the queue has got its first copy, or that `is_urgent` was set."""
+        raise NotImplementedError
+
+    # These three are called only while the pacer is active.
+
+    def add_waiting_part(self, str stream, part) -> bool:
+        """Let a `WaitingPart` wait for the turn of its stream. Returns False if too much is waiting."""
+        raise NotImplementedError
+
+    def add_waiting_messages(self, str stream, WaitingCommands commands) -> None:
+        """Let messages that go through NATS wait for the turn of their stream."""
+        raise NotImplementedError
+
+    def has_backlog(self, str stream) -> bool:
+        """Return whether a stream's next turn is already filled with messages that go through NATS."""
         raise NotImplementedError

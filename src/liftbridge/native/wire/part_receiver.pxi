@@ -4,7 +4,8 @@
 # partition therefore stores a prefix of what a lane sends, whatever is lost or reordered on the way.
 #
 # A part is usually stored before NATS has its copies. It waits for their confirmation instead if another stream
-# records the subject, if NATS lags behind, or if NATS has not just accepted a copy of this subject and size.
+# records the subject, if NATS lags behind, or if NATS has not just accepted a copy of this subject and size. While
+# the connection is paced (net/nats/pacing.py), it first waits for the turn of its stream, neither copied nor stored.
 #
 # Uses: bytes, envelope, reasons, request, read_cycle, direct, incoming, progress, parts, pending_parts, checker,
 # partition, routes, outgoing, copier, lanes
@@ -14,6 +15,7 @@ ctypedef object PartCommitter
 cdef bytes PREDECESSOR_MISSING = temporary_error("the leader has not stored earlier messages to the partition")
 cdef bytes NOT_ADMITTING = temporary_error("the leader has stopped accepting messages")
 cdef bytes NATS_STALLED = temporary_error("the NATS server of the leader does not confirm messages")
+cdef bytes NATS_BEHIND = temporary_error("NATS takes the messages of this stream more slowly than they arrive")
 cdef bytes PARTITIONS_ADDED = temporary_error("partitions were added to the stream")
 cdef bytes RESEND_IN_DOUBT = with_unknown_outcome(
     temporary_error("the leader cannot tell whether it has the message, which a server has resent")
@@ -94,6 +96,7 @@ cdef class PartAppender:
     cdef object is_shared
     cdef uint64_t table_version  # for which the route of `copier` and the next attribute are valid
     cdef bint has_other_recorders
+    cdef size_t awaiting_turn  # the number of its parts that the pacer has
 
     def __init__(
         self, RouteTable table not None, PartCommitter committer, PartitionCopier copier not None, is_shared, confirm,
@@ -138,7 +141,9 @@ cdef class PartAppender:
             if self.copies.is_overdue() and self.copies.is_full():
                 return part.fail(PART_RETRYABLE_ERROR, NATS_STALLED)
             self.copier.record_traffic(header, now)
-            if self.has_other_recorders or not self.copier.hold(header, body, owner):
+            if self.has_other_recorders or self.awaiting_turn or not self.copier.hold(header, body, owner):
+                if self.copies.pacer.is_active:
+                    return self.wait_for_turn(part, body)
                 must_wait |= not self.may_store_first(header, body)
                 self.copier.send(part, body)
         self.pending.last_attempt_ids[header.sender] = header.attempt_id
@@ -148,6 +153,16 @@ cdef class PartAppender:
         part.copies_end = self.copies.total
         self.pending.awaiting_nats.append(part)
         return self.copies.notify_confirmation(self)
+
+    cdef int wait_for_turn(self, ReceivedPart part, const uint8_t* body) except -1:
+        part.body = body[:part.header.length]
+        if not self.copies.add_waiting_part(self.copier.route.paced_as, WaitingPart(self, part)):
+            return part.fail(PART_RETRYABLE_ERROR, NATS_BEHIND)
+        part.awaits_turn = True
+        self.awaiting_turn += 1
+        self.pending.last_attempt_ids[part.header.sender] = part.header.attempt_id
+        self.pending.awaiting_nats.append(part)
+        return 0
 
     cdef bint is_misplaced(self, const PartHeader* header, const uint8_t* body) except -1:
         """Return whether a part has new messages whose keys were placed before partitions were added."""
@@ -172,6 +187,8 @@ cdef class PartAppender:
         cdef ReceivedPart part
         while self.pending.awaiting_nats:
             part = self.pending.awaiting_nats[0]
+            if part.awaits_turn:
+                return
             if part.copies_end <= self.copies.total - self.copies.count:
                 self.copier.record_accepted(part)
             elif not self.may_store_first(&part.header, part.body):
@@ -244,3 +261,44 @@ cdef class PartAppender:
                 return part.refuse(index, RESEND_IN_DOUBT)
             return part.refuse(index, error_of_refusal(&outcome.refusal, outcome.offset))
         return 0 if outcome.is_queued or request.policy == POLICY_NONE else part.refuse(index, MALFORMED_ENTRY)
+
+
+@cython.final
+cdef class WaitingPart:
+    """A part whose copies wait for the turn of their stream."""
+
+    cdef PartAppender appender
+    cdef ReceivedPart part
+    cdef CopyPosition position
+    cdef readonly size_t size
+    cdef readonly bint is_finished
+
+    def __init__(self, PartAppender appender not None, ReceivedPart part not None):
+        self.appender = appender
+        self.part = part
+        self.size = RECEIVED_PART_BYTES + part.header.length
+
+    def send(self, size_t limit) -> tuple:
+        """Write copies until they reach `limit` bytes, and return their size and their number.
+
+        This must be called in a read cycle, at whose end a finished part is stored or begins to wait for NATS.
+        """
+        cdef PartitionCopier copier = self.appender.copier
+        cdef NatsRepublishQueueBase copies = self.appender.copies
+        cdef ReceivedPart part = self.part
+        cdef size_t size = copies.data.length
+        cdef uint64_t total = copies.total
+        cdef bint is_wanted = part.results is not None and copier.route.is_copied  # a failed part is resent
+        if is_wanted:
+            copier.send_held()
+            copier.queue_from(&part.header, part.body, part, &self.position, limit)
+        size = copies.data.length - size
+        copies.send()
+        copies.send_soon()  # this asks for a confirmation if there are many
+        if not is_wanted or self.position.index == part.header.count:
+            self.is_finished = True
+            self.appender.awaiting_turn -= 1
+            part.awaits_turn = False
+            part.copies_end = copies.total
+            copies.read_cycle.last[self.appender.on_confirmation] = None
+        return size, copies.total - total

@@ -1,3 +1,7 @@
+cdef enum:
+    RECEIVED_PART_BYTES = 256  # an estimate of its memory, without the outcomes
+
+
 cdef class ReceivedPart:
     cdef PartHeader header
     cdef FrameWriter results  # None once the result is sent
@@ -7,8 +11,9 @@ cdef class ReceivedPart:
     cdef bint needs_commit
     cdef bint needs_confirmation  # whether a deposed leader could be wrong about one of its refusals
     cdef int64_t commit_time
-    cdef bytes body  # this and the next are set while it waits for NATS
+    cdef bytes body  # this and the next two are set while it waits for NATS
     cdef uint64_t copies_end
+    cdef bint awaits_turn  # whether its copies have yet to be queued
 
     cdef int refuse(self, uint32_t index, bytes error) except -1
     cdef int fail(self, uint32_t status, bytes error) except -1

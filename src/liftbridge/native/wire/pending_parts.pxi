@@ -7,9 +7,6 @@
 #
 # Uses: reasons, parts
 
-cdef enum:
-    RECEIVED_PART_BYTES = 256  # an estimate of its memory, without the outcomes
-
 cdef bytes LEADERSHIP_UNCONFIRMED = temporary_error("the leader cannot confirm that it still leads the partition")
 
 

@@ -54,14 +54,15 @@ cdef class PublishCall(InlineRequestHandler):
         """The name of the stream to which this call has last published."""
         return self.sent.name.decode()
 
-    def use_subject(self, bytes subject, plain_recorders=()) -> None:
+    def use_subject(self, bytes subject, plain_recorders=(), str paced_as="") -> None:
         """Publish to a subject instead of a stream. The first ack of any stream is the response, even a negative one.
 
         `plain_recorders` lists (`PlainNatsRoute`, partition id) for each partition that stores this subject and whose
-        stream has the setting `nats-plain`.
+        stream has the setting `nats-plain`. `paced_as` is the name of any stream that records the subject.
         """
         cdef StreamRoute route = StreamRoute(b"", subject, 1, False)
         cdef PlainNatsRoute plain
+        route.paced_as = paced_as
         route.acked = True  # with this flag, a publish that NATS refuses is reported as possibly stored
         if plain_recorders:
             marks = {}
@@ -301,8 +302,12 @@ cdef class PublishCall(InlineRequestHandler):
         if not self.routing.lanes.shares.admits(lane.share_for(is_awaited, request.policy), self.skips_windows):
             full = WindowFull(lane, lane.share_for(is_awaited, request.policy), self.request_cost)
             return self.stop_or_fail(request, full, is_placed=True)
-        if via_nats and not self.passed & LANE_CHECK and (overtaken := self.overtaken_parts(lane)):
-            return self.stop(LaneNotEmpty(overtaken))
+        if via_nats:
+            if not self.passed & LANE_CHECK and (overtaken := self.overtaken_parts(lane)):
+                return self.stop(LaneNotEmpty(overtaken))
+            self.nats = self.nats or NatsSender(self.responses, self.table.copies, self.upstream)
+            if self.nats.is_behind(lane.route):
+                return self.stop(NatsBacklog(lane.route.paced_as))
         if self.meter is not None and not self.meter.charge(
             route.quota_owner, request.size, max(request.append.events, 1u),
         ):
@@ -314,7 +319,6 @@ cdef class PublishCall(InlineRequestHandler):
         if not is_awaited and self.responses.batch is not None:
             self.responses.batch.unanswered -= 1
         if via_nats:
-            self.nats = self.nats or NatsSender(self.responses, self.table.copies, self.upstream)
             self.nats.send(request, lane, &layout, is_awaited)
         else:
             self.routing.send(request, lane, &layout, is_awaited)

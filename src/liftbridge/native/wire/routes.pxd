@@ -25,6 +25,7 @@ cdef class StreamRoute:
     cdef bytes marks  # for plain copies; None if subscribers get envelopes
     cdef list prefixes  # for a subject route with `marks`: the prefixes of the private subjects
     cdef str quota_owner
+    cdef str paced_as  # the stream in whose turns its messages are sent to NATS (net/nats/pacing.py)
     cdef bint acked  # whether a message was acked since NATS last refused one
     cdef uint8_t* flags  # the ROUTE_ flags of each partition; NULL until one is set
 

@@ -25,7 +25,7 @@ cdef class StreamRoute:
         self.is_copied = private is None
         self.marks = plain.mark if plain is not None and self.is_copied else None
         self.name = name
-        self.quota_owner = name.decode()
+        self.quota_owner = self.paced_as = name.decode()
         self.subject = subject
         self.partitions = partitions
         self.check_offsets = check_offsets

@@ -3,7 +3,11 @@
 #
 # They are never resent. Those that expect an ack still have parts, so that they are limited and time out alike.
 #
-# Uses: bytes, request, read_cycle, direct, parts, outgoing, lanes, responses, routing
+# Uses: bytes, request, read_cycle, pacing, direct, parts, routes, outgoing, lanes, responses, routing
+
+cdef enum:
+    MAX_PACED_RUN_BYTES = 32768  # a call checks the backlog of its stream again after so many
+
 
 cdef inline bint goes_through_nats(const DecodedRequest* request, PublishLane lane) noexcept:
     if request.inbox_length and not lane.table.carries_inboxes:
@@ -24,13 +28,24 @@ cdef class NatsSender:
     def __dealloc__(self):
         bytes_free(&self.commands)
 
+    cdef inline bint is_paced(self) noexcept:
+        return self.copies is not None and self.copies.pacer.is_active
+
+    cdef bint is_behind(self, StreamRoute route) except -1:
+        return self.is_paced() and route is not self.route and self.copies.has_backlog(route.paced_as)
+
     cdef int send(
         self, const DecodedRequest* request, PublishLane lane, const EnvelopeLayout* layout, bint is_awaited,
     ) except -1:
         cdef PartEntry entry = PartEntry(self.responses.unacked.next_number(), 0, 0, 0, layout.size, 0)
         cdef PartHeader header = part_header(request, self.responses.kind, is_awaited)
         cdef Part part = self.filling.get(lane)
+        if lane.route is not self.route and self.is_paced():
+            self.write_commands()
+        self.route = lane.route
         put_commands(&self.commands, request, lane.route, layout)
+        if self.commands.length >= MAX_PACED_RUN_BYTES and self.is_paced():
+            self.write_commands()
         lane.route.in_nats.add(lane.partition)
         if not is_awaited:
             return 0
@@ -42,9 +57,20 @@ cdef class NatsSender:
 
     cdef int flush(self) except -1:
         self.filling.clear()
-        if self.commands.length:
-            if self.copies is not None:
-                self.copies.send()  # they belong to earlier messages
+        return self.write_commands()
+
+    cdef int write_commands(self) except -1:
+        if not self.commands.length:
+            return 0
+        if self.copies is not None:
+            self.copies.send()  # they belong to earlier messages
+        if self.is_paced():
+            waiting = WaitingCommands(self.upstream, self.commands.data[:self.commands.length])
+            self.copies.add_waiting_messages(self.route.paced_as, waiting)
+        else:
             self.upstream.send(self.commands.data, self.commands.length)
-            bytes_clear(&self.commands)
+            if self.copies is not None:
+                self.copies.pacer.count_written(self.commands.length)
+        bytes_clear(&self.commands)
+        self.route = None
         return 0

@@ -52,6 +52,10 @@ cdef class LaneNotEmpty(PublishWait):
     cdef readonly list parts
 
 
+cdef class NatsBacklog(PublishWait):
+    cdef readonly str paced_as
+
+
 cdef class QuotaExceeded(PublishWait):
     cdef QuotaMeter meter
     cdef readonly tuple charge  # the quota, the client or stream that it applies to, and the amount

@@ -103,6 +103,17 @@ cdef class LaneNotEmpty(PublishWait):
 
 
 @cython.final
+cdef class NatsBacklog(PublishWait):
+    """The message goes through NATS, and earlier ones still wait for the turn of the stream `paced_as`."""
+
+    def __init__(self, str paced_as not None):
+        self.paced_as = paced_as
+
+    def resume(self) -> None:
+        """Continue, because these have been sent."""
+
+
+@cython.final
 cdef class QuotaExceeded(PublishWait):
     """A quota is exhausted."""
 

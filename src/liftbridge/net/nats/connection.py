@@ -32,6 +32,7 @@ from liftbridge.net.nats.dialer import NatsDialer
 from liftbridge.net.nats.link import FLUSH_TIMED_OUT, MIN_VERSION, LinkSet, NatsLink
 from liftbridge.net.nats.migration import LinkMigrator
 from liftbridge.net.nats.outage import OutageLogger
+from liftbridge.net.nats.pacing import NatsPacer
 from liftbridge.net.nats.payload_limit import DEFAULT_MAX_PAYLOAD, PayloadLimit
 from liftbridge.net.nats.probes import LeafNodes, anybody_may_publish, find_leaf_nodes
 from liftbridge.net.nats.refused_publishes import RefusedPublishes
@@ -79,6 +80,7 @@ class NatsConnection:
         migrator: moves the connection to another server.
         refused_publishes: handles the publishes that NATS does not permit.
         writer: the send buffer. Callers may write to it directly after checking that it has room.
+        pacer: lets streams take turns while a slow subscriber stalls the connection.
         payload_limit: keeps `max_payload` up to date.
         on_lost: called when the connection is lost. If the cause was a message above `max_payload`, the call
             is deferred until after the next connection attempt, which reveals the new limit.
@@ -119,6 +121,7 @@ class NatsConnection:
         self.subscriptions = NatsSubscriber(self.links, table, self._log)
         self.migrator = LinkMigrator(self.dialer, self.links, self.subscriptions, self._new_inbox, self._log)
         self.refused_publishes = RefusedPublishes(self._log)
+        self.pacer = NatsPacer(self.links, read_cycle, self._log)
         self.payload_limit = PayloadLimit(self.links, self.dialer, self._log)
         self.outage = OutageLogger()
 
@@ -286,6 +289,14 @@ class NatsConnection:
         if ping.lost:
             raise NatsUnavailableError("the connection to NATS was lost")
 
+    async def responds(self) -> bool:
+        """Act like `flush`, but return whether that has succeeded."""
+        try:
+            await self.flush()
+        except NatsUnavailableError:
+            return False
+        return True
+
     # -- the task --------------------------------------------------------------------------------------
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -398,6 +409,7 @@ class NatsConnection:
             self.connected = False
             self.last_error = link.error
             self._is_restoring = True
+            self.pacer.stop()
         if not link.is_drained:
             self._interrupt(link)
         if not is_current:

@@ -65,6 +65,7 @@ class NatsLink:
         covered_until: when the last answered PING was sent, in ns since the epoch. Its PONG came behind all
             messages that the server had for this link at that time.
         is_drained: whether it has no subscriptions, and all their messages have arrived.
+        round_trip: the shortest time in which a PING was answered, in seconds.
         displacements: how often an optional subscription has given way to a required one.
     """
 
@@ -86,6 +87,7 @@ class NatsLink:
         self.error = ""
         self.covered_until = time.time_ns()
         self.is_drained = False
+        self.round_trip = math.inf
         self.displacements = 0
         self.pings: deque[PendingPing] = deque()  # outstanding PINGs, oldest first
         self.requested: set[int] = set()
@@ -141,7 +143,7 @@ class NatsLink:
 
     def ping(self, subscription: NatsSubscription | None = None) -> PendingPing:
         """Send a PING, after a SUB for `subscription` if given. Its PONG confirms all earlier commands."""
-        ping = PendingPing(subscription, lost=not self.is_open)
+        ping = PendingPing(subscription, lost=not self.is_open, sent_at=self._now())
         if ping.lost:
             ping.answered.set()
             return ping
@@ -258,6 +260,8 @@ class NatsLink:
 
     def _on_pong(self, ping: PendingPing) -> None:
         self.covered_until = ping.sent_ns
+        ping.answered_at = self._last_received
+        self.round_trip = min(self.round_trip, ping.answered_at - ping.sent_at)
         subscription = ping.subscription
         table = self._subscriptions
         if subscription is not None and (displaced := table.displaced_by(subscription, ping.refusal)):

@@ -91,7 +91,8 @@ class NatsSubscription:
 class PendingPing:
     """An outstanding PING, and the subscription whose SUB command it confirms, if any.
 
-    `answered` is set by the PONG or by the end of the connection, which also sets `lost`.
+    `answered` is set by the PONG or by the end of the connection, which also sets `lost`. `sent_at` and
+    `answered_at` are on Trio's clock.
     """
 
     subscription: NatsSubscription | None = None
@@ -99,6 +100,8 @@ class PendingPing:
     answered: trio.Event = field(default_factory=trio.Event)
     lost: bool = False
     sent_ns: int = field(default_factory=lambda: time.time_ns())
+    sent_at: float = 0.0
+    answered_at: float = 0.0
 
 
 class SubscriptionTable:

@@ -3,7 +3,8 @@
 All partitions that this server leads use one connection. Its reader parses the messages and appends them.
 Acks wait in memory until their messages are on disk, and then in the send buffer of another connection. If
 too many acks wait in either place, this connection stops reading. Then TCP slows NATS down, and NATS slows
-the publishers down or drops this connection as a slow consumer. The connection logs and counts that.
+the publishers down or drops this connection as a slow consumer. The connection logs and counts that. Acks
+that a slow subscriber holds back do not count here, because they concern only their own stream (`acks.py`).
 
 A flood of messages without acks is read in larger pieces: after a read with many messages, the next read is
 delayed by a millisecond. Fewer reads leave more CPU time to NATS.
@@ -78,7 +79,8 @@ class IngestConnection:
         is needed."""
         flood = messages >= FLOOD_MESSAGES and not self.acks_awaited
         self.acks_awaited = False
-        if not flood and not self.paused_by and self._acks.writer.queued < MAX_PENDING:
+        acks = self._acks
+        if not (flood or self.paused_by or acks.writer.queued >= MAX_PENDING or acks.pacer.is_congested):
             return None
         return self._pause(flood=flood)
 
@@ -89,3 +91,4 @@ class IngestConnection:
             self._released = trio.Event()
             await self._released.wait()
         await self._acks.wait_room()
+        await self._acks.pacer.wait_uncongested()

@@ -9,6 +9,8 @@ but would also hide the copy from this server's other streams, to which a subjec
 it.
 
 Invariant: copies and the messages that go through NATS leave in the order in which they were queued.
+While a slow subscriber stalls the connection, they are queued in the turns of their streams
+(`net/nats/pacing.py`).
 
 Tests: tests/system/server/test_server_direct.py.
 """
@@ -21,7 +23,8 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.native._wire import NatsRepublishQueueBase
+from liftbridge.native._wire import NatsRepublishQueueBase, WaitingCommands, WaitingPart
+from liftbridge.net.nats.backlog import Traffic
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.util.containment import contained
@@ -45,7 +48,8 @@ class NatsRepublishQueue(NatsRepublishQueueBase):
 
     def __init__(self, publishes: NatsConnection, read_cycle: ReadCycle) -> None:
         self._now = trio.lowlevel.current_clock().current_time
-        super().__init__(read_cycle, publishes.writer, self._now)
+        super().__init__(read_cycle, publishes.writer, self._now, publishes.pacer)
+        self._pacer = publishes.pacer
         self._connection = publishes
         self._read_cycle = read_cycle
         self._timer = trio.CancelScope()  # ends when the next confirmation is due
@@ -58,6 +62,17 @@ class NatsRepublishQueue(NatsRepublishQueueBase):
             self._timer.cancel()
         elif self.count:
             self._timer.deadline = min(self._timer.deadline, self._now() + CONFIRM_DELAY)
+
+    def add_waiting_part(self, stream: str, part: WaitingPart) -> bool:
+        if fits := self._pacer.admits(Traffic.COPIES, stream):
+            self._pacer.add(Traffic.COPIES, stream, part)
+        return fits
+
+    def add_waiting_messages(self, stream: str, commands: WaitingCommands) -> None:
+        self._pacer.add(Traffic.MESSAGES, stream, commands)
+
+    def has_backlog(self, stream: str) -> bool:
+        return self._pacer.has_backlog(Traffic.MESSAGES, stream)
 
     async def run(self) -> None:
         """Periodically confirm with a PING that NATS has received the copies, until cancelled."""

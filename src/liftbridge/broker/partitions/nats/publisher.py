@@ -22,6 +22,7 @@ from liftbridge.broker.partitions.nats.interest import InterestWatcher
 from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
 from liftbridge.core.metadata.validation import shown
 from liftbridge.native._wire import AckRouter, PublishCall, PublishCallKind, RouteTable
+from liftbridge.net.nats.backlog import Traffic
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.traces import SubjectTracer
 from liftbridge.net.sockets import ReadCycle
@@ -102,4 +103,10 @@ class NatsPublisher:
     async def published(self) -> None:
         """Wait until NATS has all messages that this server has published so far.
         Raises NatsUnavailableError."""
+        self.connection.pacer.send_waiting(Traffic.MESSAGES)  # their calls keep these to about a turn
         await self.connection.flush()
+
+    async def drain(self) -> None:
+        """Wait until NATS has all copies, at a shutdown."""
+        self.connection.pacer.send_waiting(Traffic.MESSAGES)
+        await self.copies.drain()

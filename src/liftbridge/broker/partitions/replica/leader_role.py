@@ -112,7 +112,7 @@ class LeaderRole(ReplicaRole):
             log=self._log.writer,
             space=replica.space,
             ingest=services.ingest,
-            acks=services.acks,
+            acks=replica.acks,
             clock=services.clock,
         )
         self.followers: PartitionFollowerTracker | None = None
@@ -476,7 +476,7 @@ class LeaderRole(ReplicaRole):
         refuse()
         sink.checker.refusal = before
         if refusals := sink.acks.refusals():
-            self._replica.services.acks.enqueue(refusals)
+            self._replica.acks.enqueue(refusals)
 
     @property
     def acks_wait(self) -> bool:

@@ -26,6 +26,7 @@ import trio
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
+from liftbridge.broker.partitions.nats.acks import StreamAckSender
 from liftbridge.broker.partitions.nats.direct_paths import DirectPublishRegistry
 from liftbridge.broker.partitions.nats.ingest import IngestConnection
 from liftbridge.broker.partitions.nats.nats_ack_streams import NatsAckSubjectLookup
@@ -111,6 +112,7 @@ class ReplicaLog(ReplicaLogBase):
 
     Attributes:
         stream, metadata, settings: the current metadata, which `PartitionReplica` keeps up to date.
+        acks: sends the acks for NATS publishers.
         space: the disk space monitor. Messages are refused while space is low. None disables the check.
         repaired: waits until a damaged offset is repaired, as `PartitionReplica.repaired` does.
         reader: that of the open log, or None. Commits deliver messages through it.
@@ -140,6 +142,7 @@ class ReplicaLog(ReplicaLogBase):
         "_last_size",
         "_log",
         "_unconfirmed",
+        "acks",
         "clean_before",
         "counts",
         "directory",
@@ -187,6 +190,7 @@ class ReplicaLog(ReplicaLogBase):
         self.directory = directory
         self.settings = settings
         self.services = services
+        self.acks = StreamAckSender(services.acks, stream.name)
         self.space = space
         self.counts = counts
         self.repaired = repaired
@@ -531,7 +535,7 @@ class ReplicaLog(ReplicaLogBase):
         refusals = sink.acks.refusals()
         if not refusals or (self.metadata.readonly and self._is_stored_by_another_stream()):
             return
-        self.confirm(lambda is_leader: self.services.acks.enqueue(refusals) if is_leader else None)
+        self.confirm(lambda is_leader: self.acks.enqueue(refusals) if is_leader else None)
 
     def confirm(self, callback: Callable[[bool], object]) -> None:
         """Check that this replica still leads, and call `callback` with the result, possibly later."""
