@@ -52,6 +52,7 @@ _MIRROR_PROBLEMS = {
 # caused by high load, a wrong clock, or a bug, whose fix takes a rolling restart.
 _UNAWAITABLE_CAUSES = (
     "nats_gap",
+    "nats_slow_subscriber",
     "write_ahead_lost",
     "messages_truncated",
     "ids_forgotten",
