@@ -69,3 +69,30 @@ def test_fewer_commits_than_batches_show_a_collecting_client():
     window.on_commit(4, 4, 1, commits=3)
     assert window.stall_timeout < 60
     assert window.max_batches == 1000
+
+
+def distant_window():
+    window = WorkWindow(60)
+    window.on_notice_committed(0.1)
+    return window
+
+
+@pytest.mark.parametrize(("notices", "round_trip"), [([0.001], 0), ([2], 0), ([0.3, 0.1, 0.2], 0.1)])
+def test_round_trip_is_that_of_the_fastest_notice(notices, round_trip):
+    window = WorkWindow(60)
+    for seconds in notices:
+        window.on_notice_committed(seconds)
+    assert window.round_trip == round_trip
+
+
+def test_distant_fast_handler_gets_room_for_what_is_in_transit():
+    window = distant_window()
+    assert batch_sizes(window, 0, 1e-5, count=20)[4] == 1000
+    assert 25_000 < window.max_records < 30_000
+
+
+@pytest.mark.parametrize("per_record", [0.02, 0.5, 3])
+def test_distant_slow_handler_holds_a_few_seconds_of_work(per_record):
+    window = distant_window()
+    assert max(batch_sizes(window, 0, per_record)) <= max(2, 1 / per_record)
+    assert window.max_batches * window.batch_records * per_record <= max(3.01, per_record)

@@ -6,6 +6,10 @@ reduce the second part, so the records of a batch may take as long as its fixed 
 Only batches of different sizes tell the parts apart, so a handler that gets single records occasionally gets
 two.
 
+The commits of a `Consume` client also take a round trip, which responses without records show. It does not
+count as the handler's time. A distant client's window has additional room for the records that its handler
+finishes within the horizon of `adaptive_window.py`, and grows in larger steps, as each takes a round trip.
+
 A `Consume` client may instead collect several batches until it has enough records or a timer expires. Its
 commits say little about its speed, so it gets as much as it has shown to finish within its timeout.
 
@@ -19,6 +23,8 @@ from __future__ import annotations
 import enum
 import math
 
+from liftbridge.protocol.adaptive_window import AdaptiveWindow
+
 MAX_BATCH_RECORDS = 1_000
 _MAX_RECORDS = 5_000
 _MAX_BATCHES = 1_000  # bounds the bookkeeping for a member that gets many small batches
@@ -29,6 +35,11 @@ _WINDOW_SECONDS = 3.0
 _FULL_BATCHES = 5  # a window has at most the records of this many full batches
 _MAX_PROBE_INTERVAL = 64  # in commits
 _MIN_SECONDS = 1e-9
+_MIN_ROUND_TRIP = 0.005  # a client that commits a notice sooner is on the local network
+_MAX_ROUND_TRIP = 0.4  # a client that commits it later has been busy
+_MAX_RECORDS_IN_TRANSIT = 45_000
+_SECONDS_PER_DOUBLING = 0.04  # of the round trip
+_MAX_GROWTH = 8  # per round trip, which bounds the excess if the first records are unusually quick
 
 
 class _Mode(enum.Enum):
@@ -45,6 +56,9 @@ class WorkWindow:
     Args:
         timeout: The seconds within which the member has to finish a batch.
         fixed_records: The window that the client has chosen, which never changes, or 0.
+
+    Attributes:
+        round_trip: The seconds to a distant client and back, or 0. They are not part of a handler's time.
     """
 
     def __init__(self, timeout: float = math.inf, fixed_records: int = 0) -> None:
@@ -58,6 +72,9 @@ class WorkWindow:
         self._next_record_seconds = math.inf
         self._probe_interval = 1
         self._commits_until_probe = 1
+        self._link = AdaptiveWindow(0, 0)  # only its round trip and its horizon are used
+        self.round_trip = 0.0
+        self._step = 1.0  # by how many records the window may grow for each committed one
 
     def _fix(self, records: int) -> None:
         self._mode = _Mode.FIXED
@@ -75,6 +92,13 @@ class WorkWindow:
         """Open the window for a client that is about to time out, in case it waits for more records."""
         self._mode = _Mode.STALLED
         self.max_records = self.max_batches = _MAX_RECORDS
+
+    def on_notice_committed(self, seconds: float) -> None:
+        """Measure the round trip with a response that has no records."""
+        if seconds <= _MAX_ROUND_TRIP:
+            self._link.on_idle_round_trip(max(seconds, _MIN_SECONDS))
+            self.round_trip = self._link.round_trip if self._link.round_trip >= _MIN_ROUND_TRIP else 0.0
+            self._step = min(2 ** (1 + self.round_trip / _SECONDS_PER_DOUBLING), _MAX_GROWTH) - 1
 
     def on_commit(
         self, records: int, batches: int, seconds: float, *, has_more: bool = True, commits: int = 1
@@ -113,11 +137,13 @@ class WorkWindow:
         wanted = max(rate * _BATCH_SECONDS, min(self._amortizing_size, max(self.batch_records, 2 * size)))
         if wanted < 2 and size == 1 and self._count_down_to_probe():
             wanted = 2
-        limit = min(rate * self._timeout / 2, self.batch_records + records, MAX_BATCH_RECORDS)
+        growth = int(self._step * records)
+        limit = min(rate * self._timeout / 2, self.batch_records + growth, MAX_BATCH_RECORDS)
         self.batch_records = max(1, int(min(wanted, limit)))
-        self.max_records = min(_FULL_BATCHES * self.batch_records, self.max_records + records)
+        in_transit = int(min(rate * self._link.horizon, _MAX_RECORDS_IN_TRANSIT)) if self.round_trip else 0
+        self.max_records = min(_FULL_BATCHES * self.batch_records + in_transit, self.max_records + growth)
         fitting = int(min(_WINDOW_SECONDS, self._timeout / 2) / seconds)
-        self.max_batches = max(1, min(fitting, self.max_batches + batches, _MAX_BATCHES))
+        self.max_batches = max(1, min(fitting, self.max_batches + int(self._step * batches), _MAX_BATCHES))
 
     def _estimate_costs(self, size: int, seconds: float) -> None:
         if size >= 2:

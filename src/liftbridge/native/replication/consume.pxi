@@ -206,7 +206,9 @@ cdef class ResponseQueueBase:
         cdef bint has_advanced = False
         if not self._uncommitted:
             return
-        cdef double since = max(self._committed_at, (<UncommittedResponse> self._uncommitted[0]).sent_at)
+        # The handler is busy from the arrival of a response, and its commit needs the rest of a round trip.
+        response = self._uncommitted[0]
+        cdef double since = max(self._committed_at, response.sent_at + <double> self.window.round_trip)
         for commit in commits:
             batches_before = batches
             while self._uncommitted and (<UncommittedResponse> self._uncommitted[0]).id <= commit:
@@ -214,6 +216,8 @@ cdef class ResponseQueueBase:
                 self._committed_at = now
                 records += response.records
                 batches += response.records > 0
+                if not response.records:
+                    self.window.on_notice_committed(now - response.sent_at)
                 for position, offset in response.progress.items():
                     position.handled = offset
                     has_advanced = True
