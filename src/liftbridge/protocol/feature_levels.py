@@ -73,6 +73,7 @@ class FeatureLevel(IntEnum):
     PUBLISHERS = 9  # servers report the publishers of a stream
 
     # Release 0.9.0.
+    PACED_PUBLISHES = 10  # servers answer the probes between frames of forwarded messages
     DURABILITY = 10  # streams have the setting `durability`
     ERASURE_HISTORY = 10  # a partition keeps all of its erasures, also those of keys that no replica has
     IMPAIRED_TRANSFER = 10  # an impaired broker transfers its leaderships, so its registration moves none

@@ -1,7 +1,7 @@
 """The link on which a server sends published messages to another one, and gets their results.
 
 Both ends exchange opaque frames (`native/wire/parts.pxi`). An empty frame is a heartbeat. The sender's
-admission window bounds the queues of both ends.
+admission window bounds the queues of both ends, and `broker/publishing/pacing.py` keeps them short.
 
 Tests: tests/virtual/test_virtual_forwarded_publishes.py.
 """

@@ -10,6 +10,7 @@ them.
 `own_messages.py` publishes to the internal streams.
 
 `supervisor.py` tells the lanes where their leaders are and when to retry, and `transport.py` connects them to
-other servers. `admission.py` queues the calls whose lane is full, `producers.py` looks up which messages of a
-producer are already stored, and `overtaking.py` keeps the order with messages in NATS.
+other servers, within the windows of `pacing.py`. `admission.py` queues the calls whose lane is full,
+`producers.py` looks up which messages of a producer are already stored, and `overtaking.py` keeps the order
+with messages in NATS.
 """

@@ -117,6 +117,9 @@ class LaneSupervisor(LaneSupervisorBase):
             lane.rewind(f"the link to the leader {leader} was lost")
         lane.leader = leader
         lane.writer = writer
+        link = None if writer is None else self._transport.writers.get(leader)
+        is_paced = self._state.in_effect(FeatureLevel.PACED_PUBLISHES)
+        lane.use_pacer(link.pacer if link is not None and is_paced else None)
 
     def _link_writer(self, leader: str, stream: StreamRecord | None) -> FrameWriter | None:
         if stream is None or (writers := self._transport.writers.get(leader)) is None:

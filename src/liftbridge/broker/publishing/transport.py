@@ -17,6 +17,7 @@ import trio
 
 from liftbridge.broker.peers import PeerLinkManager, PublishLink
 from liftbridge.broker.publishing.compressed_frames import FrameCompression
+from liftbridge.broker.publishing.pacing import PROBE_FRAME, LinkPacer
 from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest, RequestRouter
 from liftbridge.native._wire import FrameWriter, LaneTable, PartReceiver, PublishLane
 from liftbridge.util.containment import retrying, run_contained
@@ -35,6 +36,7 @@ class LinkWriters(NamedTuple):
 
     plain: FrameWriter
     compressing: FrameWriter
+    pacer: LinkPacer
 
 
 class PartTransport:
@@ -100,23 +102,38 @@ class PartTransport:
         server = link.other.server_id
         self._missed_since.pop(server, None)
         compression = FrameCompression(link.output.add_message)
-        link.handle = lambda frame: self._lanes.receive_results(compression.expand(frame))
-        writers = self.writers[server] = LinkWriters(
-            FrameWriter(link.output.add_message, self._peers.read_cycle),
-            FrameWriter(compression.send_compressed, self._peers.read_cycle),
-        )
+        plain = FrameWriter(link.output.add_message, self._peers.read_cycle)
+        compressing = FrameWriter(compression.send_compressed, self._peers.read_cycle)
+        pacer = LinkPacer((plain, compressing), link.output)
+
+        def handle(frame: bytes) -> None:
+            if frame == PROBE_FRAME:
+                pacer.on_answer()
+            else:
+                self._lanes.receive_results(compression.expand(frame))
+
+        link.handle = handle
+        writers = self.writers[server] = LinkWriters(plain, compressing, pacer)
         try:
             self._on_change()
             await trio.sleep_forever()
         finally:
             if self.writers.get(server) is writers:
                 del self.writers[server]
+            pacer.close()
             self._on_change()
 
     async def _serve_link(self, link: PublishLink) -> None:
         compression = FrameCompression(link.output.add_message)
         results = FrameWriter(compression.send_results, self._peers.read_cycle)
-        link.handle = lambda frame: self._receiver.receive(compression.expand(frame), results)
+
+        def handle(frame: bytes) -> None:
+            if frame == PROBE_FRAME:
+                link.output.add_message(PROBE_FRAME)
+            else:
+                self._receiver.receive(compression.expand(frame), results)
+
+        link.handle = handle
         await trio.sleep_forever()
 
     async def _ask(self, server: str, lane: PublishLane, frame: bytes, seconds: float) -> None:

@@ -24,6 +24,18 @@ cdef class LaneSupervisorBase:
     cpdef str postpone(self, bytes stream_id, partition)
 
 
+cdef class LinkPacerBase:
+    cdef public int64_t room, bytes_until_probe, part_bytes
+    cdef public bint has_waiters
+    cdef int64_t admitted  # the bytes that a call has added to parts that it is still filling
+
+    cpdef hold(self, PublishLane lane, int64_t size)
+    cpdef send_probe(self)
+
+    # Internal to this part:
+    cdef int count(self, int64_t size) except -1
+
+
 cdef class PartOwner:
     cdef dict parts  # the unfinished ones as keys, the oldest first
     cdef int64_t inflight_cost
@@ -67,9 +79,10 @@ cdef class PublishLane:
     cdef readonly StreamRoute route
     cdef readonly int partition
     cdef readonly bytes subject
-    cdef uint64_t version  # of the table, for which the next five are valid
+    cdef uint64_t version  # of the table, for which the next six are valid
     cdef public str leader
     cdef public FrameWriter writer
+    cdef readonly LinkPacerBase pacer
     cdef public bint via_nats
     cdef public bint is_numbered
     cdef public list twins
@@ -82,6 +95,7 @@ cdef class PublishLane:
     cdef uint64_t last_attempt_id
     cdef int64_t retry_cost  # how much the next retry may send
     cdef bint is_flushing
+    cdef bint is_held  # whether it waits for a turn from `pacer`
     cdef readonly bint is_preparing  # whether the supervisor waits until the partition is ready
     cdef bytes last_error
     # Messages that wait for a commit have their own share, because the others are acked with too few replicas too.
@@ -89,7 +103,9 @@ cdef class PublishLane:
 
     cdef Part new_part(self, PartOwner owner, const PartHeader* header, const uint8_t* inbox, size_t inbox_length)
     cdef int enqueue(self, Part part) except -1
-    cdef int send_queued(self) except -1
+    # A call announces the bytes that it adds to `filling`, and then calls `end_filling`, which sends them.
+    cdef inline int announce(self, int64_t size) except -1
+    cdef int end_filling(self) except -1
     cdef inline LaneShare share_for(self, bint is_awaited, int64_t policy)
     cpdef Part last_unordered_part(self, PartOwner owner)
 
@@ -98,7 +114,9 @@ cdef class PublishLane:
     cdef list working_twins(self)
     cdef int unlink(self, Part part) except -1
     cdef list queued_parts(self)
-    cdef int send_up_to(self, FrameWriter writer, int64_t cost) except -1
+    cdef int send_queued(self) except -1
+    cdef int send_up_to(self, FrameWriter writer, int64_t cost, bint has_turn=*) except -1
+    cdef int hold_shares(self, bint is_held) except -1
     cdef int requeue_all(self, bytes error, bint may_be_stored) except -1
     cdef int requeue_from(self, uint64_t first_attempt_id, bytes error, bint may_be_stored) except -1
     cdef int fail_all_queued(self, bytes error) except -1

@@ -2,8 +2,8 @@
 #
 # Each partition has one lane, which all calls share. It keeps each part (parts.pxi) until the leader has answered,
 # and resends it if the leader or the link changes. Parts also wait here while their partition is paused or has no
-# leader, so that their call can go on. The supervisor, broker/publishing/supervisor.py, has the timers and knows the
-# cluster.
+# leader, so that their call can go on, and while the link to the leader is full. The supervisor,
+# broker/publishing/supervisor.py, has the timers and knows the cluster.
 #
 # Invariants:
 # - A lane sends its parts in order, and each names its predecessor, so the leader stores them in order
@@ -50,6 +50,30 @@ cdef class LaneSupervisorBase:
 
     cpdef str postpone(self, bytes stream_id, partition):
         return ""
+
+
+cdef class LinkPacerBase:
+    """The base of `LinkPacer` (broker/publishing/pacing.py), which limits the unconfirmed bytes of a link.
+
+    Attributes:
+        room, bytes_until_probe: as in `SendWindow`.
+        part_bytes: the size at which a part is full, because no other lane can send in the middle of one.
+        has_waiters: whether lanes wait for their turn.
+    """
+
+    cpdef hold(self, PublishLane lane, int64_t size):
+        """Call `take_turn` of a lane when its next part, which has `size` bytes, may be sent."""
+        raise NotImplementedError
+
+    cpdef send_probe(self):
+        raise NotImplementedError
+
+    cdef int count(self, int64_t size) except -1:
+        self.room -= size
+        self.bytes_until_probe -= size
+        if self.bytes_until_probe <= 0:
+            self.send_probe()
+        return 0
 
 
 cdef class PartOwner:
@@ -150,6 +174,7 @@ cdef class PublishLane:
     The supervisor's `locate` sets these attributes:
         leader: the id of the leader's server, or "".
         writer: this server's `PartReceiver`, or the writer of the link to the leader, or None while there is no link.
+        pacer: that of the link, or None. It is set with `use_pacer`.
         via_nats: whether new messages go through NATS instead.
         is_numbered: whether messages without a producer number get one, so that they can be resent.
         twins: the route and the number of each partition of another stream that has the same subject.
@@ -237,6 +262,19 @@ cdef class PublishLane:
 
     # -- sending
 
+    cdef inline int announce(self, int64_t size) except -1:
+        if self.pacer is not None:
+            self.pacer.admitted += size
+            if self.pacer.admitted > self.pacer.room:
+                self.hold_shares(True)  # or the lane would admit all that the call has buffered
+        return 0
+
+    cdef int end_filling(self) except -1:
+        if self.pacer is not None:
+            self.pacer.admitted = 0
+        self.send_queued()
+        return self.hold_shares(self.is_held)
+
     cdef int send_queued(self) except -1:
         if self.first_queued is None or (self.table.stalled and self in self.table.stalled):
             return 0
@@ -248,17 +286,38 @@ cdef class PublishLane:
         if writer is not None:
             self.retry_cost = min(4 * cost + FIRST_RETRY_COST, self.table.shares.max_cost // 2)
         self.send_up_to(writer, cost)
-        if self.first_queued is None:
+        if self.first_queued is None or self.is_held:
             del self.table.stalled[self]
         elif writer is not None:
             self.table.stalled[self] = self.table.stalled.pop(self)  # the other lanes come first next time
 
-    cdef int send_up_to(self, FrameWriter writer, int64_t cost) except -1:
+    def use_pacer(self, LinkPacerBase pacer) -> None:
+        if pacer is self.pacer:
+            return
+        self.pacer = pacer
+        if self.is_held:
+            self.is_held = False
+            self.hold_shares(False)
+            self.stall()
+
+    def take_turn(self) -> None:
+        """Send the next part, and further ones if the link has room that no other lane waits for."""
+        self.is_held = False
+        if self not in self.table.stalled:
+            self.send_up_to(self.writer, ANY_COST, has_turn=True)
+        self.hold_shares(self.is_held)
+
+    cdef int hold_shares(self, bint is_held) except -1:
+        self.table.shares.set_held(self.share, is_held)
+        return self.table.shares.set_held(self.commit_share, is_held)
+
+    cdef int send_up_to(self, FrameWriter writer, int64_t cost, bint has_turn=False) except -1:
         cdef Part part
+        cdef LinkPacerBase pacer = self.pacer
         cdef uint64_t requeues = self.requeues
         # A local leader answers during this loop, and may return a part.
         while self.first_queued is not None and requeues == self.requeues and cost >= 0:
-            if self.is_flushing or self.is_preparing:
+            if self.is_flushing or self.is_preparing or self.is_held:
                 break
             part = self.first_queued
             if part.earlier_failure is not None:
@@ -270,6 +329,12 @@ cdef class PublishLane:
                 self.is_flushing = True
                 self.table.supervisor.flush_nats(self)
                 break
+            if pacer is not None and not has_turn and (pacer.room <= 0 or pacer.has_waiters):
+                self.is_held = True
+                self.hold_shares(True)
+                pacer.hold(self, sizeof(PartHeader) + part.body.length)
+                break
+            has_turn = False
             self.first_queued = part.next
             cost -= part.cost
             self.table.last_attempt_id += 1
@@ -283,6 +348,8 @@ cdef class PublishLane:
                 part.header.age = MAX_TRANSIT_MS + int(1000 * (time.monotonic() - part.created))
                 self.table.resent += part.header.count
             writer.add_part(&part.header, part.body.data, part)
+            if pacer is not None:
+                pacer.count(sizeof(PartHeader) + part.header.length)
         return 0
 
     # -- waiting for other routes (broker/publishing/overtaking.py)

@@ -85,7 +85,7 @@ cdef class CallResponses(PartOwner):
         self.update_charge()
         for part in list(self.parts):
             # The client may publish again elsewhere, so a part that waits for a leader must not be stored much later.
-            is_stalled = part.lane.is_preparing or part.lane in part.lane.table.stalled
+            is_stalled = part.lane.is_preparing or part.lane.is_held or part.lane in part.lane.table.stalled
             if part.state == IN_NATS or (part.header.is_awaited and is_stalled and part.state not in (SENT, RESENT)):
                 part.finish()
         self.unacked.forget()

@@ -42,6 +42,8 @@ cdef inline PartHeader part_header(const DecodedRequest* request, PublishCallKin
 
 
 cdef inline bint may_continue(Part part, const PartHeader* header) noexcept:
+    if part.lane.pacer is not None and <int64_t> part.body.length >= part.lane.pacer.part_bytes:
+        return False
     return (
         part.header.producer == header.producer and part.header.policy == header.policy
         and part.header.numbering == header.numbering and part.body.length < FULL_PART_BYTES
@@ -113,6 +115,7 @@ cdef class CallRouting:
         if is_awaited:
             entry.message = self.responses.unacked.next_number()
             self.responses.unacked.add(request, <void*> part, self.responses.batch)
+        lane.announce(entry.length)
         return part.add(&entry, request.start)
 
     cdef int skip_number(self, const DecodedRequest* request, CallStream stream, PublishLane lane) except -1:
@@ -151,5 +154,5 @@ cdef class CallRouting:
         for lane in filled:
             lane.filling = None
         for lane in filled:
-            lane.send_queued()
+            lane.end_filling()
         return 0

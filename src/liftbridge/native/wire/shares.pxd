@@ -6,6 +6,7 @@ cdef class LaneShare:
     cdef bint was_active  # whether it has got an answer, or begun to wait for one, since the last adjustment
     cdef double idle_seconds
     cdef readonly bint is_silent
+    cdef bint is_held  # whether its lane waits for room on the link to the leader
     cdef bint was_full  # whether a call had to wait since the last adjustment
     cdef uint64_t request  # the number of the last one that it has admitted
     cdef public object on_room  # set while calls wait for this share
@@ -22,6 +23,7 @@ cdef class ShareTable:
     cdef bint admits(self, LaneShare share, bint skips_window) noexcept
     cpdef bint has_room(self, LaneShare share) noexcept
     cpdef int charge(self, LaneShare share, int64_t cost) except -1
+    cdef int set_held(self, LaneShare share, bint is_held) except -1
     cpdef void record_answer(self, LaneShare share, int64_t cost) noexcept
 
     # Internal to this part:

@@ -1,8 +1,10 @@
 # Limits what each lane has in flight, so that a slow or failing partition delays only the calls that publish to it.
 #
-# A lane's share has two limits:
+# A lane's share has three limits:
 # - Its window is what its leader acks within TARGET_DELAY at the current rate, so under overload a message waits about
 #   that long. A lane that gets no answers has no rate, and is limited only by memory.
+# - It has no room while its lane waits for the link to the leader. What it admitted then would only wait in the lane,
+#   ahead of the messages of quiet calls.
 # - It may hold as much memory as all lanes together leave free. However many lanes fail, some is left for the others.
 #
 # Further requests stay unread, and flow control slows their clients down. broker/publishing/admission.py lets the
@@ -52,7 +54,7 @@ cdef class ShareTable:
         return True
 
     cpdef bint has_room(self, LaneShare share) noexcept:
-        return (share.cost < share.window or share.is_silent) and self.has_memory(share)
+        return ((share.cost < share.window and not share.is_held) or share.is_silent) and self.has_memory(share)
 
     cdef inline bint has_memory(self, LaneShare share) noexcept:
         return share.cost < max(self.max_cost - self.cost, <int64_t> MIN_SHARE_MEMORY)
@@ -66,6 +68,13 @@ cdef class ShareTable:
         self.cost += cost
         if cost < 0 and share.on_room is not None and self.has_room(share):
             share.on_room()
+        return 0
+
+    cdef int set_held(self, LaneShare share, bint is_held) except -1:
+        if share.is_held != is_held:
+            share.is_held = is_held
+            if share.on_room is not None and self.has_room(share):
+                share.on_room()
         return 0
 
     cpdef void record_answer(self, LaneShare share, int64_t cost) noexcept:
