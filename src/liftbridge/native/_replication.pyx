@@ -17,6 +17,7 @@ import uuid
 from collections import OrderedDict, deque
 from dataclasses import dataclass
 from enum import Enum
+from heapq import heappop, heappush
 
 import outcome
 

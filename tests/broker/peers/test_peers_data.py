@@ -124,6 +124,17 @@ async def test_handled_bytes_become_credit_with_the_next_heartbeat():
         assert lead.turns.credit == window
 
 
+async def test_follower_returns_the_credit_that_an_older_leader_waits_for():
+    async with pair() as (follow, lead, _, _):
+        await declare(follow, lead)
+        frames = record_frames(follow)
+        lead.send_data(KEY, data(1, 0, 1000), bytes(1000))
+        await follow.receive()
+        with follow.read_cycle:
+            follow.send(KEY, fetch("s1", next_offset=1))
+        assert FollowerCodec().grant(1000) in b"".join(frames)
+
+
 async def test_several_windows_flow_without_reports():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
@@ -135,12 +146,27 @@ async def test_several_windows_flow_without_reports():
         assert lead.lost is follow.lost is None
 
 
-async def test_follower_that_returns_excess_credit_loses_the_link():
+async def test_pieces_are_joined_although_other_batches_pass_and_one_is_given_up():
+    other = (STREAM, 7)
+    async with pair() as (follow, lead, _, _):
+        await declare(follow, lead)
+        await declare(follow, lead, other)
+        with lead.read_cycle:
+            lead.send_piece(0, b"given up")
+            lead.send_piece(0, b"ab")
+            lead.send_data(other, data(1, 0, 1), b"x")
+            lead.send_piece(2, b"cd")
+            lead.send_data(KEY, data(1, 0, 5), b"e")
+        assert await follow.receive() == [(other, data(1, 0, 1), b"x"), (KEY, data(1, 0, 5), b"abcde")]
+
+
+async def test_piece_out_of_sequence_ends_the_link():
     async with pair() as (follow, lead, ends, _):
         await declare(follow, lead)
-        follow.output.add_message(FollowerCodec().grant(1))
+        lead.send_piece(0, b"ab")
+        lead.send_piece(3, b"d")
         await ends.next()
-        assert "was never sent" in lead.lost
+        assert "a piece of 1 bytes at 3, after 2 bytes" in follow.lost
 
 
 async def test_server_that_does_not_read_loses_the_link(monkeypatch):
@@ -221,7 +247,7 @@ async def test_echo_counts_only_after_the_partitions_that_were_forgotten_before_
         await declare(follow, lead)
         before, seen = lead.followed_at, []
         lead.on_item = lambda *_: seen.append(lead.followed_at)
-        lead.send_clock(trio.current_time())
+        lead.send_mark()
         codec = FollowerCodec()
         codec.fetch(KEY, fetch("s1"))
         lead.handle(codec.forget(KEY) + codec.clock(lead.sent_clock))
@@ -241,7 +267,7 @@ async def test_clock_of_a_follower_cannot_run_ahead_of_the_leader():
         assert lead.followed_at <= trio.current_time()
 
 
-@pytest.mark.parametrize("level", [handshake.LEVEL, 99])
+@pytest.mark.parametrize("level", [1, handshake.LEVEL, 99])
 async def test_followers_echo_the_clock_whichever_level_is_announced(monkeypatch, level):
     monkeypatch.setattr(handshake, "LEVEL", level)
     monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.01)
@@ -362,7 +388,7 @@ async def _follow(follower, task_status):
 # Hostile followers and leaders.
 
 
-@pytest.mark.parametrize("window", [0, link_limits.MIN_WINDOW - 1, link_limits.MAX_WINDOW + 1])
+@pytest.mark.parametrize("window", [0, link_limits.MIN_CREDIT - 1, link_limits.MAX_CREDIT + 1])
 async def test_oversized_window_is_refused(window):
     async with net() as made:
         leader = await made.add(Node(own(2)), dials=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from liftbridge.broker.replication.fill_rate import WINDOW_BYTES, CatchUpThrottle, CatchUpWindow
+from liftbridge.broker.replication.fill_rate import MAX_UNSTORED_BYTES, CatchUpThrottle, CatchUpWindow
 
 
 @pytest.mark.parametrize("size", [10, 300, 5000])
@@ -42,7 +42,7 @@ def test_a_full_window_yields_to_new_messages_but_two_followers_still_catch_up(l
         rate.observe(int(led_rate * 1000 * now), sent * follows, now)
         rate.sent(1000, now)
         sent += 1
-        now += max(rate.delay(now, WINDOW_BYTES), 0)
+        now += max(rate.delay(now, MAX_UNSTORED_BYTES), 0)
     assert sent / now == pytest.approx(expected, rel=0.02)
 
 
@@ -51,9 +51,9 @@ def test_open_window_gets_the_whole_rate_of_a_busy_server_and_leaves_no_debt():
     for appends in range(1000):
         rate.observe(0, appends, now)
         rate.sent(10, now)
-        now += max(rate.delay(now, WINDOW_BYTES - 1), 0)
+        now += max(rate.delay(now, MAX_UNSTORED_BYTES - 1), 0)
     assert now == pytest.approx(10, rel=0.01)
-    assert rate.delay(now, WINDOW_BYTES) == pytest.approx(0.07)
+    assert rate.delay(now, MAX_UNSTORED_BYTES) == pytest.approx(0.07)
 
 
 def test_window_is_released_by_confirmations_and_by_the_end_of_a_session():

@@ -268,7 +268,7 @@ async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path):
             while number % 400 > 370 and sum(map(len, payloads)) < active.end - start:
                 await trio.sleep(0)
         assert b"".join(payloads) == active.read(start, active.end - start)
-        assert active.end - start > 2 * link_limits.WINDOW
+        assert active.end - start > 2 * link_limits.CREDIT
 
 
 async def test_more_partitions_than_one_read_cycle_serves_get_their_batches(tmp_path, unsynced):

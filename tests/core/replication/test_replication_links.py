@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.native._replication import (
+    BACKLOG,
     AckLimitTracker,
     CreditScheduler,
     FlowCreditReturner,
@@ -98,7 +99,57 @@ def test_partition_that_sent_too_much_waits_for_others():
         key, size = link.next()  # type: ignore[misc]
         turns.append(key)
         link.sent(key, size, more=True)
-    assert turns == ["small", "small", "small", "big", "small", "big"]
+    assert turns == ["small", "small", "small", "small", "big", "small"]
+
+
+def take_turns(link, count, size=10):
+    turns = []
+    for _ in range(count):
+        turns.append(link.next()[0])
+        link.sent(turns[-1], size, more=True)
+    return turns
+
+
+def test_partition_that_has_sent_little_goes_ahead_of_the_busy_ones():
+    link = CreditScheduler(1_000_000, 10)
+    for key in range(50):
+        link.offer(key)
+    take_turns(link, 50)
+    for _ in range(5):
+        link.offer("live")
+        assert link.next() == ("live", 10)
+        link.sent("live", 1, more=False)
+        take_turns(link, 50)
+
+
+def test_backlog_gets_an_eighth_of_a_busy_link_and_all_of_an_idle_one():
+    link = CreditScheduler(1_000_000, 10)
+    link.offer(BACKLOG)
+    assert take_turns(link, 100) == [BACKLOG] * 100
+    for key in range(50):
+        link.offer(key)
+    assert 99 <= take_turns(link, 800).count(BACKLOG) <= 101
+
+
+def test_backlog_that_loses_its_credit_during_its_turn_is_still_queued():
+    """Otherwise the link's task would not sleep, but offer it again and again."""
+    link = CreditScheduler(100, 10)
+    link.offer(BACKLOG)
+    assert link.next() == (BACKLOG, 10)
+    link.grant(-100)
+    assert link.has_backlog
+
+
+def test_deferred_partitions_and_the_backlog_wait_for_the_split_batch():
+    link = CreditScheduler(1_000_000, 10)
+    link.splitter = "split"
+    for key in ("split", "large", "small", BACKLOG):
+        link.offer(key)
+    link.defer("large")
+    link.offer("large")
+    assert set(take_turns(link, 20)) == {"split", "small"}
+    link.splitter = None
+    assert take_turns(link, 1, size=100) + take_turns(link, 1) == [BACKLOG, "large"]
 
 
 def test_partition_without_data_is_not_chosen():

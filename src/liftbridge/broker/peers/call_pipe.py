@@ -139,8 +139,10 @@ async def dial(
     """
     # A small buffer lets urgent control messages pass large ones.
     write_buffer = 4 * link_limits.MAX_PIECE if purpose is PeerLinkKind.CONTROL else link_limits.MIB
+    # The leader has a window of its own for a data link (`link_window.py`), which HTTP/2 must not undercut.
+    window = link_limits.MAX_WINDOW if purpose is PeerLinkKind.DATA else 4 * link_limits.MIB
     connection = await LinkConnection.connect(
-        *address, tls, read_cycle, window=4 * link_limits.MIB, write_buffer=write_buffer
+        *address, tls, read_cycle, window=window, write_buffer=write_buffer
     )
     failed: Exception | None = None
     async with trio.open_nursery() as nursery:

@@ -40,8 +40,9 @@ from .model import HandshakeError, LinkRefusalReason, PeerLinkKind, ServerIdenti
 VERSION = 1
 """The version of the handshake and of the basic protocol. Other versions are refused. Backward-compatible
 additions increase `LEVEL` instead."""
-LEVEL = 1
-"""The protocol level that this server announces. All supported releases have this level."""
+LEVEL = 2
+"""The protocol level that this server announces. Releases before 0.9.0 have level 1, and lack what
+`ServerIdentity.interleaves_bulk` describes."""
 _NONCE_BYTES = 32
 _CONTEXT = b"liftbridge link\0"
 _CONNECTS = b"connects"
@@ -127,7 +128,11 @@ class LinkHandshake:
         _check_form(challenge.version, challenge.nonce)
         self._revision = challenge.revision
         self._known_revision = challenge.known_revision
-        return sent, received, _identity(challenge.own) if challenge.HasField("own") else None
+        return (
+            sent,
+            received,
+            _identity(challenge.own, challenge.level) if challenge.HasField("own") else None,
+        )
 
     def _check_claim(self, other: ServerIdentity | None, expected_id: str) -> None:
         """Check the unverified identity of the other server, to abort early. Raises HandshakeError."""
@@ -154,7 +159,7 @@ class LinkHandshake:
         received = await self._messages.receive_one()
         hello = _read(internal_pb2.PeerHello, received)
         _check_form(hello.version, hello.nonce)
-        other = _identity(hello.own) if hello.HasField("own") else None
+        other = _identity(hello.own, hello.level) if hello.HasField("own") else None
         if other is None and self._purpose is not PeerLinkKind.CLUSTER:
             raise HandshakeError(LinkRefusalReason.MALFORMED, "a server has to identify itself")
         self.window = hello.window
@@ -294,7 +299,7 @@ def _encode_identity(own: ServerIdentity) -> internal_pb2.PeerIdentity:
     )
 
 
-def _identity(read: internal_pb2.PeerIdentity) -> ServerIdentity:
+def _identity(read: internal_pb2.PeerIdentity, link_level: int) -> ServerIdentity:
     try:
         check_server_id(read.server_id)
     except DataDirectoryError as error:
@@ -308,6 +313,7 @@ def _identity(read: internal_pb2.PeerIdentity) -> ServerIdentity:
         uuid.UUID(bytes=read.incarnation),
         read.led,
         read.feature_level if read.HasField("feature_level") else None,
+        link_level,
     )
 
 

@@ -103,7 +103,7 @@ class LinkConnection(Http2Endpoint):
         self.last_received = self._now()
         self._streams: dict[int, OutgoingStream] = {}
         self._frames = Http2FrameReader(
-            self._streams, _LIMITS.max_frame_size, _LIMITS.connection_window, _too_long
+            self._streams, _LIMITS.max_frame_size, max(_LIMITS.connection_window, window), _too_long
         )
         self._flow = ConnectionFlowControl(
             transport.output,
@@ -175,7 +175,7 @@ class LinkConnection(Http2Endpoint):
             }
         )
         if self._in_flight is None:
-            self._flow.write(http2.window_update(0, _LIMITS.connection_window - http2.DEFAULT_WINDOW))
+            self._flow.write(http2.window_update(0, self._frames.window - http2.DEFAULT_WINDOW))
         try:
             with self._reading:
                 await self._transport.read(self._on_received)

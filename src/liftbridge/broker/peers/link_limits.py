@@ -60,14 +60,19 @@ MAX_UNANSWERED = 1024
 QUEUE_BYTES = (1 * MIB, 8 * MIB, 16 * MIB, 4 * MIB)
 """The size limit of a control link's queue for each priority. An empty queue always accepts one message."""
 
-MIN_WINDOW = 64 * KIB
-WINDOW = 8 * MIB
-MAX_WINDOW = 256 * MIB
-"""The minimum, default and maximum flow-control window that a follower grants to a leader, in bytes."""
+INITIAL_WINDOW = 256 * KIB
+MAX_WINDOW = 64 * MIB
+"""The first and the largest size of a link's window, which follows its rate and round trip."""
+MIN_CREDIT = 64 * KIB
+CREDIT = 8 * MIB
+MAX_CREDIT = 256 * MIB
+"""The credit that a follower may announce, and the one that it does. It is the fixed window of a leader from
+before 0.9.0, and the largest window for a follower from before 0.9.0."""
+MIN_SPLIT_BYTES = 64 * KIB
+"""A larger batch is sent in pieces if it would also occupy the link for more than about 12 ms."""
 QUANTUM = 256 * KIB
-"""The bytes that one partition may send on a data link before it is the next partition's turn."""
+"""The most bytes that one partition may send on a data link before it is the next partition's turn."""
 MAX_PAYLOAD_BYTES = 160 * MIB
-"""The maximum payload of one `ReplicationDataMessage` message. It must fit the largest batch, because batches
-are not split."""
+"""The maximum payload of one `ReplicationDataMessage` message. It must fit the largest batch."""
 MAX_QUEUED_BYTES = MAX_PAYLOAD_BYTES + 64 * MIB
 """How much a data link queues for a server that keeps sending, but does not read."""

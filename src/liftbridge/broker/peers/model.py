@@ -18,6 +18,7 @@ class ServerIdentity:
         incarnation: identifies the process.
         led: whether the server currently knows a controller.
         feature_level: the level in effect according to its metadata. None for a release before 0.9.0.
+        link_level: the `LEVEL` that it has announced in a handshake (`handshake.py`).
     """
 
     server_id: str
@@ -26,6 +27,12 @@ class ServerIdentity:
     incarnation: uuid.UUID
     led: bool = field(default=False, compare=False)
     feature_level: int | None = field(default=None, compare=False)
+    link_level: int = field(default=0, compare=False)
+
+    @property
+    def interleaves_bulk(self) -> bool:
+        """Whether the server accepts other messages between the pieces of a large batch or response."""
+        return self.link_level >= 2
 
 
 class AddressBook(Protocol):

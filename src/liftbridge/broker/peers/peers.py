@@ -75,7 +75,6 @@ class PeerLinkManager:
         answer: handles a request, given its name and its payload. It raises
             RequestDeclinedError if it did nothing. After any other error, the sender must assume that the
             request may have had an effect.
-        window: the credit in bytes that this server grants as a follower.
         read_cycle: pass this to share read cycles with other connections.
         revisions: the known revisions of the servers' data directories, or None to exchange none.
         timeouts: determines when a silent link is closed. None for the defaults.
@@ -95,12 +94,10 @@ class PeerLinkManager:
         whereabouts: AddressBook,
         deliver: Callable[[RaftMessageBase], None],
         answer: RequestHandler,
-        window: int = link_limits.WINDOW,
         read_cycle: ReadCycle | None = None,
         revisions: DataDirRevisionStore | None = None,
         timeouts: FailureDetectionTimeouts | None = None,
     ) -> None:
-        assert link_limits.MIN_WINDOW <= window <= link_limits.MAX_WINDOW, window
         self.dropped = 0
         self.refusals: Counter[LinkRefusalReason] = Counter()
         self._own = own
@@ -108,7 +105,6 @@ class PeerLinkManager:
         self._address_book = whereabouts
         self._deliver = deliver
         self._answer = answer
-        self._window = window
         self.read_cycle = read_cycle or ReadCycle()
         self._revisions = revisions
         self._timeouts = timeouts or FailureDetectionTimeouts()
@@ -330,8 +326,7 @@ class PeerLinkManager:
         `session` runs for each link and is cancelled when the link is lost. When it returns, the link is
         closed and opened again. Its errors are passed on, except LinkError.
         """
-        create = partial(LinkToLeader, window=self._window)
-        await self._keep_open(leader, PeerLinkKind.DATA, create, session)
+        await self._keep_open(leader, PeerLinkKind.DATA, LinkToLeader, session)
 
     async def publish_to(self, leader: str, session: Callable[[PublishLink], Awaitable[None]]) -> None:
         """Like `follow`, for a publish link."""
@@ -414,7 +409,7 @@ class PeerLinkManager:
         with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
             try:
                 handshake = self._handshake(messages, purpose, own)
-                other = await handshake.connect(server_id, self._window)
+                other = await handshake.connect(server_id, link_limits.CREDIT)
             except LinkError as error:
                 if error.refused:
                     raise HandshakeError(LinkRefusalReason.REFUSED, str(error)) from error
@@ -484,7 +479,7 @@ class PeerLinkManager:
             self._check(own, other, call)
             link: PeerLink
             if purpose is PeerLinkKind.DATA:
-                if not link_limits.MIN_WINDOW <= handshake.window <= link_limits.MAX_WINDOW:
+                if not link_limits.MIN_CREDIT <= handshake.window <= link_limits.MAX_CREDIT:
                     raise HandshakeError(
                         LinkRefusalReason.MALFORMED, f"a window of {handshake.window} bytes is out of range"
                     )

@@ -3,10 +3,11 @@
 A server with an empty disk fetches everything from all leaders at once. Without a limit, that would leave no
 disk or network bandwidth for clients. In-sync replicas are never throttled, because acks wait for them.
 
-Even within the limit, old messages share syncs, links and processors with new ones and delay their acks.
-While this server appends new messages, a follower therefore gets its backlog `WINDOW_BYTES` at a time.
-A new message waits behind no more than that, and whatever delays the follower's confirmations also slows the
-catch-up down. A fraction of the rate is exempt from the window, for distant and overloaded followers.
+The window of each link keeps a backlog from delaying new messages on the network (`peers/link_window.py`).
+But old messages also share the follower's syncs with new ones. While this server appends new messages, it
+therefore lets only `MAX_UNSTORED_BYTES` of a backlog wait for the follower's disk, in addition to what is in
+transit. A slow disk thus slows the catch-up down, and distance does not. A fraction of the rate is exempt
+from that limit, for overloaded followers.
 
 Invariants:
 - A batch is always sent whole. If it exceeds the rate, the next batch is delayed accordingly.
@@ -20,10 +21,10 @@ from math import inf
 
 from liftbridge.core.metadata.model import PartitionKey
 
-WINDOW_BYTES = 1 << 20
+MAX_UNSTORED_BYTES = 1 << 20
 # After an idle period, this many seconds' worth of bytes may be sent in one burst.
 _BURST_SECONDS = 0.02
-# Once the window is full, the backlog is sent this many times slower, until _BUSY_SECONDS after the last
+# Beyond MAX_UNSTORED_BYTES, the backlog is sent this many times slower, until _BUSY_SECONDS after the last
 # append.
 _BUSY_SLOWDOWN = 8
 _BUSY_SECONDS = 0.1
@@ -62,7 +63,7 @@ class CatchUpThrottle:
     def __init__(self, bytes_per_second: int) -> None:
         self._rate = bytes_per_second
         self._free_at = -inf  # the earliest time at which more may be sent
-        self._exempt_at = -inf  # the same for a link whose window is full
+        self._exempt_at = -inf  # the same for a follower that has too much to store
         self._busy_until = -inf
         self._appends = (0, 0)
         self._new_bytes = 0  # how much may still be sent at the full rate while the server is busy
@@ -82,9 +83,9 @@ class CatchUpThrottle:
             self._new_bytes -= new
             cost = new + (size - new) * (_BUSY_SLOWDOWN if now < self._busy_until else 1)
             self._free_at = max(self._free_at, now - _BURST_SECONDS) + size / self._rate
-            # Bytes that were sent early because the window had room do not delay later ones.
+            # Bytes that were sent early because the follower kept up do not delay later ones.
             self._exempt_at = max(min(self._exempt_at, now), now - _BURST_SECONDS) + cost / self._rate
 
-    def delay(self, now: float, unconfirmed: int = 0) -> float:
-        """Return the seconds to wait on a link with this many unconfirmed bytes; 0 or less to send now."""
-        return max(self._free_at, self._exempt_at if unconfirmed >= WINDOW_BYTES else -inf) - now
+    def delay(self, now: float, unstored: int = 0) -> float:
+        """Return the seconds to wait for a follower with this many bytes to store; 0 or less to send now."""
+        return max(self._free_at, self._exempt_at if unstored >= MAX_UNSTORED_BYTES else -inf) - now

@@ -40,6 +40,7 @@ from liftbridge.core.replication.messages import (
 )
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
 from liftbridge.native._replication import (
+    BACKLOG,
     BatchSenderBase,
     FetchSession,
     LedPartitionRegistryBase,
@@ -57,8 +58,6 @@ MAX_ISR_CHANGES = 128
 ISR_CHECK_INTERVAL = 0.5
 # The delay before a leader retries sending damaged offsets that could not be repaired.
 REPAIR_RETRY_DELAY = 5.0
-# How often a link without credit checks its partitions that are held back.
-CREDIT_POLL_INTERVAL = 0.1
 # An impaired follower stays out of sync, where each send costs Python code. It gets fewer and larger ones.
 IMPAIRED_SEND_INTERVAL = 0.01
 
@@ -72,7 +71,8 @@ class BatchSender(BatchSenderBase):
 
     Attributes:
         early_fetches: fetch positions that arrived before this broker learned that it is the leader.
-        held_back: partitions that the catch-up throttle is delaying, because this follower is out of sync.
+        held_back: partitions with data for which this follower is out of sync. They share the link's turns of
+            `BACKLOG`, which the catch-up throttle delays.
         window: the batches of those partitions that were sent, but not yet confirmed by the follower.
     """
 
@@ -117,24 +117,27 @@ class BatchSender(BatchSenderBase):
 
     def _turn_delay(self) -> float:
         now = self._led.now()
-        return max(self._led.throttle.delay(now, self.window.size), self._rests_until - now)
+        unstored = self.window.size - self.link.window.in_transit
+        return max(self._led.throttle.delay(now, unstored), self._rests_until - now)
 
     async def run(self) -> None:
         """Send what cannot be sent in a read cycle, until cancelled."""
         while True:
-            # Partitions that are held back take turns, so a wakeup costs the same however many there are.
-            if (delay := self._catch_up_delay()) <= 0:
-                self.link.turns.offer(oldest := next(iter(self.held_back)))
-                del self.held_back[oldest]
+            if self.is_catch_up_due():
+                self.link.turns.offer(BACKLOG)
             with self.link.read_cycle:
                 turn = self.send_ready({})
             if turn is not None:
-                await self._send_turn(*turn)
-            is_blocked = self.link.turns.credit <= 0 or self.link.output.queue
-            if turn is not None or self.can_send() or (delay <= 0 and not is_blocked):
+                key, size = turn
+                await (
+                    self._send_turn(key, size)
+                    if isinstance(key, LinkedPartition)
+                    else self._send_backlog(size)
+                )
+            if turn is not None or self.can_send():
                 await trio.lowlevel.checkpoint()
             else:
-                await self._sleep(delay if delay > 0 else CREDIT_POLL_INTERVAL)
+                await self._sleep(math.inf if self.link.turns.has_backlog else max(self._catch_up_delay(), 0))
 
     async def _sleep(self, seconds: float) -> None:
         self.task_sleeps = True
@@ -145,28 +148,33 @@ class BatchSender(BatchSenderBase):
             self.task_sleeps = False
 
     async def _send_turn(self, partition: LinkedPartition, size: int) -> None:
-        turns = self.link.turns
-        session = partition.fetch_session
-        if session is None:
-            turns.remove(partition)
-            return
-        followers: PartitionFollowerTracker = session.followers
-        is_catching_up = self.link.broker not in followers.machine.isr.committed
-        if is_catching_up and self._turn_delay() > 0:
-            turns.remove(partition)
-            self.held_back[partition] = None
-            return
+        """Use the turn of an in-sync replica whose batches have to be read from the disk."""
+        sent, more = await self._send(partition, size)
+        self.link.turns.sent(partition, sent, more)
+
+    async def _send_backlog(self, size: int) -> None:
+        """Use a turn of the replicas that are out of sync, for the one that has waited longest."""
         sent = 0
-        more = False
-        with isolated(followers.partition):
-            sent, more = await followers.send(session, size)
-        turns.sent(partition, sent, more and not is_catching_up)
-        if is_catching_up:
+        if self.is_catch_up_due():  # other links may have used up the rate meanwhile
+            partition = next(iter(self.held_back))
+            del self.held_back[partition]
+            sent, more = await self._send(partition, size)
             if more:
-                self.held_back[partition] = None
-            elif sent and self.link.broker in self._led.unneeded(followers.partition):
+                self.link.turns.offer(partition)  # it is held back again, unless it is in sync by now
+            elif sent and self._is_unneeded(partition):
                 self._rests_until = self._led.now() + IMPAIRED_SEND_INTERVAL
-            self._led.count_catch_up(sent)
+        self.link.turns.sent(BACKLOG, sent, False)
+
+    async def _send(self, partition: LinkedPartition, size: int) -> tuple[int, bool]:
+        if (session := partition.fetch_session) is not None:
+            followers: PartitionFollowerTracker = session.followers
+            with isolated(followers.partition):
+                return await followers.send(session, size)
+        return 0, False
+
+    def _is_unneeded(self, partition: LinkedPartition) -> bool:
+        session = partition.fetch_session
+        return session is not None and self.link.broker in self._led.unneeded(session.followers.partition)
 
 
 class LedPartitionRegistry(LedPartitionRegistryBase):
@@ -480,9 +488,11 @@ class PartitionFollowerTracker(PartitionFollowerTrackerBase):
             return self._unreadable(place.next_offset, error)
         with follower.link.read_cycle:
             sent = self.send_batches(session, payload, described)
-        is_current = self._sessions.get(follower) is session
-        if sent and is_current and follower.link.broker not in self.machine.isr.committed:
-            follower.window.sent(self.key, described[-1][1], sent)
+        is_on_its_way = sent or follower.is_splitting(session)
+        if is_on_its_way and follower.link.broker not in self.machine.isr.committed:
+            self._led.count_catch_up(len(payload))
+            if self._sessions.get(follower) is session:
+                follower.window.sent(self.key, described[-1][1], len(payload))
         return sent, self.has_more(session)
 
     def _unreadable(self, offset: int, error: Exception) -> tuple[int, bool]:

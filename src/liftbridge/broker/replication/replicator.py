@@ -4,8 +4,8 @@ The protocol core, `liftbridge.core.replication`, makes the decisions.
 
 A broker has one data link to each broker that leads partitions it follows, and accepts one from each broker
 that follows its own. The link carries all these partitions: fetch positions one way, batches and responses
-the other way. Partitions with data are served round robin (`native/replication/credit.pxi`), so partitions
-need no tasks of their own, and a busy partition delays others only by its share.
+the other way. Partitions with data take turns within the link's window (`native/replication/credit.pxi`), so
+they need no tasks of their own, and one with little to send goes ahead of those that are busy.
 
 The leader appends a batch and sends it to its followers from the page cache, as stored, while its own disk
 syncs. The follower checks the batch, appends it unchanged and reports its new position, after its own sync if

@@ -7,7 +7,8 @@
 #
 # A message is a sequence of records. Each starts with a byte for its kind, followed by fields of fixed size, little
 # endian. Batches are not part of a message: a data record says how many bytes follow the message, and both ends pass
-# these on unchanged.
+# these on unchanged. A follower of link level 2 also accepts the beginning of these bytes in advance, in pieces that
+# each have a record of their own. The message after the data record then has only the rest.
 #
 # `ReplicationDataMessage.sent` and `FetchPosition.leader_time` are the same for all partitions of a link and must be
 # sent even when it is idle, so they have separate records. The leader sends its clock, and the follower echoes it after
@@ -33,6 +34,7 @@ cdef enum:
     FENCES = 4
     HAS_DATA = 5
     HAS_CLOCK = 6  # in both directions
+    HAS_PIECE = 7
     # The flags of a MOVES record, one per changed field. The new values follow in this order.
     NEW_NEXT_OFFSET = 1
     NEW_LAST_EPOCH = 2
@@ -153,13 +155,14 @@ cdef class LeaderUpdate:
         messages: pairs of a `LinkedPartition` and its message, without those for forgotten partitions.
         payload: the number of bytes of batches after the message.
         has_receiver: whether the last of `messages` describes the payload. Otherwise the payload is to be dropped.
+        piece_start: the position of the payload in that of a later data record, or None if it is not a piece.
         clock: the leader's clock, or None.
     """
 
     cdef readonly list messages
     cdef readonly int64_t payload
     cdef readonly bint has_receiver
-    cdef readonly object clock
+    cdef readonly object piece_start, clock
 
 
 @cython.final
@@ -264,6 +267,12 @@ cdef class FollowerCodec(LinkCodec):
             kind = take_number(&cursor, 1)
             if kind == HAS_CLOCK:
                 update.clock = take_clock(&cursor)
+                continue
+            if kind == HAS_PIECE:
+                update.piece_start = take_number(&cursor, 4)
+                update.payload = take_number(&cursor, 4)
+                if not update.payload:
+                    raise CodecError("a piece of a batch has no bytes")
                 continue
             if not ACCEPTS <= kind <= HAS_DATA:
                 raise CodecError(f"a leader sends a record of unknown kind {kind}")
@@ -435,6 +444,10 @@ cdef class LeaderCodec(LinkCodec):
             kind = FENCES
             rest = struct.pack("B", FENCE_REASONS.index((<FetchFencedResponse?> answer).reason) + 1)
         return struct.pack("<BIQQ", kind, partition.alias, answer.leader_epoch, answer.session) + rest
+
+    cpdef bytes piece(self, int64_t start, int64_t size):
+        """Encode the record of a piece, which the caller must send right after it. A `start` of 0 begins anew."""
+        return struct.pack("<BII", HAS_PIECE, start, size)
 
     cpdef bytes data(self, LinkedPartition last, ReplicationDataMessage data):
         """Encode a data record. The caller must send the bytes of its batches right after it.

@@ -1,67 +1,109 @@
 # Flow control on a link: how much the leader may still send, and which partition sends next.
 #
-# A link connects a follower's broker to a leader's broker and carries all their partitions. The follower grants one
-# window of credit in bytes and renews it as it processes data. The data in flight is therefore limited to the window
-# plus one batch. Partitions are scheduled by deficit round robin: each may send one quantum per turn, and any excess is
-# deducted from its next turns.
+# A link connects a follower's broker to a leader's broker and carries all their partitions. Its credit is what remains
+# of its window (broker/peers/link_window.py). The window is kept short, so whatever has to wait does so here, where a
+# partition with little to send can go first.
+#
+# Partitions are scheduled by start-time fair queueing. The bytes that a partition sends move its next turn back by as
+# much, so one that has sent little is ahead of all that are busy. The replicas that are out of sync have their turns
+# together, as BACKLOG, however many they are.
+#
+# A batch that is large for the window is sent in pieces, between which other partitions have their turns. Both ends
+# hold it in memory meanwhile, so a link splits one batch at a time.
 #
 # Invariants:
-# - As long as there is any credit, one batch is sent, however large it is. Otherwise a large batch would block its
-#   partition forever.
-# - A partition with data waits for at most one turn of each other partition, unless it has exceeded its quantum in
-#   earlier turns.
+# - As long as there is any credit, one batch or piece is sent, however large it is. Otherwise a large batch would block
+#   its partition forever.
+# - A partition with data waits for at most one turn of each other partition, unless it has sent more than that one.
+# - BACKLOG gets what the others leave, and at least one byte in BACKLOG_SHARE.
 # - A partition that is offered during its own turn gets another one, because the offer may be for newer data.
 # - Sent bytes reduce the credit, even if the partition was removed before they are reported.
+
+cdef enum:
+    BACKLOG_SHARE = 8
+
+cdef object backlog_key = object()
+BACKLOG = backlog_key
 
 
 @cython.final
 cdef class CreditScheduler:
     """The leader's side of flow control: tracks the credit of a link and schedules its partitions.
 
-    Arguments:
-        window: maximum number of bytes that were sent but not yet processed by the follower.
-        quantum: number of bytes that a partition may send in one turn.
-
     Attributes:
         credit: number of bytes that may be sent; negative after a batch that exceeded it.
+        quantum: number of bytes that a partition may send in one turn.
+        splitter: the partition that is sending a batch in pieces, or BACKLOG, or None.
+        has_backlog: whether BACKLOG is queued or has its turn.
     """
 
     cdef readonly int64_t credit
-    cdef int64_t quantum
-    cdef OrderedKeys turns  # the partitions that have data, the next one first
+    cdef public int64_t quantum
+    cdef public object splitter
+    cdef readonly bint has_backlog
+    cdef list heap  # of (start, number of the offer, partition); an entry that is not in `queued` is obsolete
+    cdef dict queued  # the entries of `heap`, by partition
+    cdef OrderedKeys deferred  # the partitions that wait until there is no `splitter`
+    cdef dict ends  # the earliest start of each partition's next turn, since the link was last idle
+    cdef int64_t start  # of the latest turn, in bytes
+    cdef int64_t offers
+    cdef int64_t backlog_claim  # positive if BACKLOG has had less than its share
     cdef object turn  # the partition chosen by `next`, until `sent` is called
     cdef bint offered_in_turn  # whether that partition was offered again since
-    cdef dict balances  # only negative ones
 
-    def __init__(self, int64_t window, int64_t quantum):
-        assert window > 0 and quantum > 0, (window, quantum)
-        self.credit = window
+    def __init__(self, int64_t credit, int64_t quantum):
+        assert credit > 0 and quantum > 0, (credit, quantum)
+        self.credit = credit
         self.quantum = quantum
-        self.turns = OrderedDict()
-        self.balances = {}
+        self.heap = []
+        self.queued = {}
+        self.deferred = OrderedDict()
+        self.ends = {}
 
     cpdef bint is_ready(self) except -1:
         """Return whether a partition has data, and there is credit for it."""
-        return self.credit > 0 and len(self.turns) > 0
+        return self.credit > 0 and (
+            len(self.queued) > 0 or self.turn is not None or self.is_backlog_ready() or self.is_deferred_ready()
+        )
+
+    cdef inline bint is_backlog_ready(self) noexcept:
+        return self.has_backlog and (self.splitter is None or self.splitter is backlog_key)
+
+    cdef inline bint is_deferred_ready(self) except -1:
+        return self.splitter is None and len(self.deferred) > 0
 
     cpdef int grant(self, int64_t size) except -1:
-        """Add the credit that the follower has returned for `size` processed bytes."""
+        """Add credit, or take it away if `size` is negative."""
         self.credit += size
         return 0
 
     cpdef int offer(self, key) except -1:
-        """Queue a partition that has data to send."""
-        self.turns[key] = None
+        """Queue a partition that has data to send, or BACKLOG."""
         if self.turn is not None and key == self.turn:
             self.offered_in_turn = True
+        elif key is backlog_key:
+            self.has_backlog = True
+        elif key not in self.queued and key not in self.deferred:
+            self.offers += 1
+            self.queued[key] = entry = max(self.start, <int64_t> self.ends.get(key, 0)), self.offers, key
+            heappush(self.heap, entry)
         return 0
 
     cpdef int remove(self, key) except -1:
         """Remove a partition from the schedule."""
-        self.balances.pop(key, None)
         if key == self.turn:
             self.turn = None
-        self.turns.pop(key, None)
+        self.queued.pop(key, None)
+        self.deferred.pop(key, None)
+        self.ends.pop(key, None)
+        if not self.queued:
+            self.heap.clear()
+        return 0
+
+    cpdef int defer(self, key) except -1:
+        """End a partition's turn, and give it the next one when no other partition is splitting a batch."""
+        self.remove(key)
+        self.deferred[key] = None
         return 0
 
     cpdef tuple next(self):
@@ -69,55 +111,55 @@ cdef class CreditScheduler:
 
         One batch is sent even if it is larger. Call `sent` afterwards, or the partition keeps its turn.
         """
-        cdef int64_t balance
-        cdef bint has_paid = False
-        while self.is_ready():
-            key = next(iter(self.turns))
-            balance = self.balances.get(key, 0) + self.quantum
-            if balance > 0:
-                self.turn = key
-                self.offered_in_turn = False
-                return key, min(balance, self.credit)
-            if has_paid:
-                self.balances[key] = balance
-                self.turns.move_to_end(key)
-            else:
-                self.pay_debts()
-                has_paid = True
-        return None
+        if not self.is_ready():
+            return None
+        if self.turn is None:
+            self.turn = self.take_next()
+            self.offered_in_turn = False
+        return self.turn, min(self.quantum, self.credit)
 
-    cdef int pay_debts(self) except -1:
-        """Skip ahead over the rounds in which every partition would still be repaying an oversized batch."""
-        cdef int64_t rounds = min([-self.balances.get(key, 0) for key in self.turns]) // self.quantum
-        if rounds > 0:
-            for key in self.turns:
-                self.balances[key] += rounds * self.quantum
-        return 0
+    cdef object take_next(self):
+        cdef tuple entry
+        cdef bint is_deferred_ready = self.is_deferred_ready()
+        if self.is_backlog_ready() and (self.backlog_claim > 0 or not (is_deferred_ready or self.queued)):
+            self.backlog_claim = max(self.backlog_claim, 0)  # what nobody else wanted is not held against it
+            return backlog_key
+        if is_deferred_ready:
+            return self.deferred.popitem(False)[0]
+        while True:
+            entry = heappop(self.heap)
+            if self.queued.get(entry[2]) is entry:
+                del self.queued[entry[2]]
+                self.start = entry[0]
+                return entry[2]
 
     cpdef int sent(self, key, int64_t size, bint more) except -1:
         """End the current turn, in which `size` bytes were sent, and requeue the partition if it has `more`.
 
         If the partition was removed in the meantime, only the credit is reduced.
         """
-        cdef int64_t balance
         self.credit -= size
         if self.turn is None:
             return 0
         assert self.turn == key, key
         self.turn = None
-        del self.turns[key]
-        # Unused quantum is forfeited, but bytes sent beyond the quantum are deducted from later turns.
-        balance = self.balances.pop(key, 0) + self.quantum - size
-        if balance < 0:
-            self.balances[key] = balance
+        if key is backlog_key:
+            self.has_backlog = False
+            self.backlog_claim -= size * (BACKLOG_SHARE - 1)
+        else:
+            self.ends[key] = self.start + size
+            if self.has_backlog:
+                self.backlog_claim += size
         if more or self.offered_in_turn:
             self.offer(key)
+        elif self.credit > 0 and not self.queued:
+            self.ends.clear()  # nobody had to wait for these bytes
         return 0
 
 
 @cython.final
 cdef class FlowCreditReturner:
-    """The follower's side of flow control: returns credit to the leader a quarter of `window` at a time."""
+    """Returns credit to a leader of a release before 0.9.0, a quarter of `window` at a time. Others ignore it."""
 
     cdef int64_t step, processed
 

@@ -6,6 +6,7 @@
 #
 # Invariants:
 # - A link sends inline only while its task sleeps, so the two never share a turn.
+# - A batch that is sent in pieces counts as sent only with its last one, so it can be given up at any time before.
 # - An unexpected exception takes only its partition offline.
 
 cdef enum:
@@ -27,6 +28,17 @@ cdef class FetchSession:
     cdef readonly LinkedPartition partition
     cdef readonly int64_t number
     cdef int64_t sent_high_watermark, sent_log_start
+
+
+@cython.final
+cdef class SplitBatch:
+    """A result of `read_batches` that is being sent in pieces, and where the follower's log ends before it."""
+
+    cdef FetchSession session
+    cdef bytes payload
+    cdef list described
+    cdef int64_t offset, epoch
+    cdef int64_t sent  # bytes of `payload`
 
 
 cdef class LedPartitionRegistryBase:
@@ -75,6 +87,7 @@ cdef class BatchSenderBase:
     cdef readonly dict held_back
     cdef public bint task_sleeps
     cdef dict unsent_watermarks  # the partitions whose new high watermark waits for the next frame
+    cdef SplitBatch split  # that of `link.turns.splitter`, or None
 
     def __init__(self, LinkToFollowerBase link not None, LedPartitionRegistryBase led not None, CatchUpWindow window):
         self.link = link
@@ -89,7 +102,7 @@ cdef class BatchSenderBase:
             self.on_first_fetch(partition, fetch)
         else:
             session.followers.on_fetch(self, partition, fetch)
-        if self.held_back and self.is_catch_up_due():
+        if self.held_back and not self.link.turns.has_backlog and self.is_catch_up_due():
             self.wake_task()
 
     cpdef send_soon(self):
@@ -121,24 +134,86 @@ cdef class BatchSenderBase:
 
     cpdef tuple send_ready(self, dict reads):
         """Serve the queued partitions that need not wait. Returns the turn of the first one that does, or None."""
-        cdef CreditScheduler turns = self.link.turns
-        cdef LinkedPartition partition
-        cdef FetchSession session
-        cdef int64_t size, sent
+        cdef tuple turn
         if self.can_send():
             self.offer_watermarks()
         for _ in range(MAX_INLINE_TURNS):
             if not self.can_send():
                 break
-            partition, size = turns.next()
-            if (session := partition.fetch_session) is None:
-                turns.remove(partition)
-                continue
+            turn = self.link.turns.next()
+            if not self.take_turn(turn[0], turn[1], reads):
+                return turn
+        self.link.probe(self._led.now)
+        return None
+
+    cdef bint take_turn(self, key, int64_t size, dict reads) except -1:
+        """Send about `size` bytes for a partition or for BACKLOG. Returns False if only the task can do so."""
+        cdef CreditScheduler turns = self.link.turns
+        cdef FetchSession session
+        cdef int64_t sent
+        if key is backlog_key:
+            if self.split is None:
+                return False
+            turns.sent(key, self.send_piece(size), True)
+        elif (session := (<LinkedPartition> key).fetch_session) is None:
+            turns.remove(key)
+        elif key is turns.splitter:
+            sent = self.send_piece(size)
+            turns.sent(key, sent, session.followers.has_more(session))
+        elif self.link.broker not in session.followers.machine.isr.committed:
+            turns.remove(key)
+            self.hold_back(key)
+        else:
             sent = session.followers.send_at_once(session, size, reads)
             if sent == NEEDS_TASK:
-                return partition, size
-            turns.sent(partition, sent, session.followers.has_more(session))
-        return None
+                return False
+            turns.sent(key, sent, session.followers.has_more(session))
+        return True
+
+    cdef hold_back(self, LinkedPartition partition):
+        if self.task_sleeps and not self.held_back:
+            self.wake_task()
+        self.held_back[partition] = None
+
+    cpdef bint is_splitting(self, FetchSession session) except -1:
+        """Whether a batch of this session is being sent in pieces."""
+        return self.split is not None and self.split.session is session
+
+    cdef begin_split(self, FetchSession session, FollowerProgress progress, bytes payload, list described):
+        """Let later turns send batches in pieces, or let their partition wait if the link is splitting others."""
+        if self.split is not None:
+            self.link.turns.defer(session.partition)
+            return
+        self.split = SplitBatch.__new__(SplitBatch)
+        self.split.session = session
+        self.split.payload = payload
+        self.split.described = described
+        self.split.offset = progress.sent_offset
+        self.split.epoch = progress.sent_epoch
+        self.link.turns.splitter = backlog_key if self.link.turns.turn is backlog_key else session.partition
+        self.link.turns.offer(self.link.turns.splitter)
+
+    cdef end_split(self):
+        self.split = self.link.turns.splitter = None
+
+    cdef int64_t send_piece(self, int64_t size) except -1:
+        """Send up to `size` further bytes of the split batch, and return how many."""
+        cdef SplitBatch split = self.split
+        cdef PartitionFollowerTrackerBase followers = split.session.followers
+        cdef FollowerProgress progress = followers.sendable(split.session)
+        cdef int64_t start = split.sent
+        if progress is None or progress.sent_offset != split.offset or progress.sent_epoch != split.epoch:
+            self.end_split()
+            return 0
+        if start + size < len(split.payload):
+            split.sent += size
+            return self.link.send_piece(start, split.payload[start:split.sent])
+        self.end_split()
+        try:
+            return followers.send_data(split.session, split.payload[start:], split.described)
+        except Exception as error:
+            followers.partition.contain("replication", error)
+            return 0
 
     # -- for the subclass to define
 
@@ -205,11 +280,9 @@ cdef class PartitionFollowerTrackerBase:
         cdef FollowerProgress progress = self.sendable(session)
         if progress is None:
             return 0
-        if session.sender.link.broker not in self.machine.isr.committed:
-            return NEEDS_TASK  # a replica that is out of sync is throttled
-        place = self, progress.sent_offset, progress.sent_epoch, size
+        place = self, progress.sent_offset, progress.sent_epoch
         try:
-            if (read := reads.get(place)) is None:
+            if (read := reads.get(place)) is None or len(read[0]) > size and len(read[1]) > 1:
                 read = reads[place] = self.reader.read_batches(progress.sent_offset, progress.sent_epoch, size, True)
             return self.send_batches(session, read[0], read[1])
         except (OSError, LogError):
@@ -219,7 +292,16 @@ cdef class PartitionFollowerTrackerBase:
             return 0
 
     cpdef int64_t send_batches(self, FetchSession session, bytes payload, list described) except -1:
-        """Send the result of `read_batches`, and return its size. An empty one is sent if an offset has changed."""
+        """Send the result of `read_batches`, and return its size, or 0 if it is left to later turns."""
+        cdef FollowerProgress progress
+        if len(payload) <= session.sender.link.max_whole:
+            return self.send_data(session, payload, described)
+        if (progress := self.sendable(session)) is not None and session.partition.fetch_session is session:
+            session.sender.begin_split(session, progress, payload, described)
+        return 0
+
+    cdef int64_t send_data(self, FetchSession session, bytes payload, list described) except -1:
+        """Send a data message, and return the size of `payload`. An empty one is sent if an offset has changed."""
         cdef LinkToFollowerBase link = session.sender.link
         cdef ReplicationDataMessage data = self.machine.data(
             link.broker, session.number, [BatchInfo(*fields) for fields in described]
@@ -247,6 +329,15 @@ cdef class PartitionFollowerTrackerBase:
             if self.role().acks_wait:
                 self._led._awaiting_lease[self] = None
         return self.machine.acks(self._led.lease, now)
+
+    def round_trip(self) -> float:
+        """Return the seconds that a commit needs only for the distance to the farthest in-sync follower."""
+        cdef BatchSenderBase sender
+        cdef double seconds = 0
+        for sender in self._sessions:
+            if sender.link.round_trip > seconds and sender.link.broker in self.machine.isr.maximal:
+                seconds = sender.link.round_trip
+        return seconds
 
     cdef inline LeaderRole role(self):
         return self.partition.role
@@ -299,6 +390,9 @@ cdef class PartitionFollowerTrackerBase:
         if session is not None:
             session.partition.fetch_session = None
             sender.window.forget(self.key)
+            if sender.is_splitting(session):
+                sender.end_split()
+                sender.send_soon()  # other partitions may have waited for it
         return session
 
     cpdef _moved(self, int64_t before, double now):

@@ -111,6 +111,11 @@ class Leader:
         assert self.link.turns.credit <= 1000
 
 
+class LeaderEnd(LinkToFollowerBase):
+    def on_echo(self, mark):
+        assert self.followed_at <= self.sent_clock
+
+
 def run(data):
     read_cycle = ReadCycle()
     output = LinkOutput(lambda frame: True, lambda: None, print, read_cycle, 0)
@@ -118,7 +123,7 @@ def run(data):
         link = LinkToLeaderBase(output, 1000, MAX_LENGTH)
         Follower(link)
     else:
-        link = LinkToFollowerBase(output, "f", 1000, 100)
+        link = LeaderEnd(output, "f", 1000, 100)
         link.receiver = Leader(link)
     errors = []
     dispatcher = MessageDispatcher(link.handle, errors.append, 4)
@@ -145,6 +150,9 @@ def seeds():
     messages = [b"".join(leader.answer(partition, each) for each in answers) + leader.clock(1.5)]
     for first in (0, 5):
         batches = (BatchInfo(first, first + 5, EPOCH, 80),)
+        payload = gap_batches(first, first + 5, EPOCH, 1)
+        if first:
+            messages += [leader.piece(0, first), payload[:first]]
         messages.append(leader.data(partition, ReplicationDataMessage(EPOCH, 1, batches, first - 1, 0)))
-        messages.append(gap_batches(first, first + 5, EPOCH, 1))
+        messages.append(payload[first:])
     yield b"\0" + b"".join(map(message_frame, messages))
