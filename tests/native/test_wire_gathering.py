@@ -102,3 +102,20 @@ def test_a_partition_waits_only_while_it_gets_a_large_share_of_the_batches():
             number += interval
             gatherer.record_batch_number(number)
         assert (gatherer.delay(1, 0.0) > 0) == waits
+
+
+@pytest.mark.parametrize(("round_trip", "waits"), [(0.0002, True), (0.002, True), (0.03, False)])
+def test_one_of_many_partitions_waits_for_a_slow_commit_only_if_its_followers_are_near(round_trip, waits):
+    gatherer = BatchGatherer()
+    gatherer.record_batch_number(100)
+    gatherer.set_round_trip(round_trip)
+    gatherer.measured(0.05)
+    assert gatherer.keeps_one_in_flight() == waits
+
+
+def test_distance_does_not_lengthen_the_wait_for_more_messages():
+    gatherer = BatchGatherer()
+    gatherer.set_round_trip(0.1)
+    gatherer.measured(0.1 + COMMIT)
+    gatherer.appended(1, 1, 0.0)
+    assert gatherer.delay(1, 0.0) == pytest.approx(2 * COMMIT)

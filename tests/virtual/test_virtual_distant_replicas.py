@@ -86,6 +86,22 @@ async def expect_shared_link(cluster, client, round_trip, rate, *, round_trips=5
     assert max(times) < 2 * limit, text
 
 
+@pytest.mark.parametrize(("partitions", "round_trip"), [("1", "0.03"), ("12", "0.03"), ("40", "0.15")])
+@scenario
+async def test_ack_takes_one_round_trip(cluster, partitions, round_trip):
+    partitions, round_trip = int(partitions), float(round_trip)
+    await form_quiet(cluster)
+    async with cluster.client("s1") as client:
+        await create(client, "live", "s1", FAR, partitions=partitions)
+        interval = round_trip / partitions / 2.5
+        near = await ack_times(client, 5 * partitions * interval, interval=interval, partitions=partitions)
+        cluster.network.link(FAR, NEAR, round_trip)
+        await trio.sleep(3)
+        await ack_times(client, round_trip, interval=interval, partitions=partitions)
+        far = await ack_times(client, 2 * round_trip, interval=interval, partitions=partitions)
+        assert max(far) < 1.1 * round_trip + 2 * max(near), (max(near), max(far))
+
+
 @scenario
 async def test_refills_from_two_leaders_yield_to_live_acks(cluster):
     await form_quiet(cluster)

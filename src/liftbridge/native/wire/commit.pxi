@@ -138,7 +138,7 @@ cdef class BatchCommitter:
         cdef PartitionSink sink = self.sink
         self.read_metadata()
         return (
-            self.gatherer.is_one_of_many() and self.replica.high_watermark + 1 < self.log.next_offset()
+            self.gatherer.keeps_one_in_flight() and self.replica.high_watermark + 1 < self.log.next_offset()
             and self.enough_in_sync and sink.records.builder.count and not sink.records.has_no_ack
             and 0 < sink.acks.parts.waiting == sink.acks.count() and not sink.acks.parts.awaiting_sync
         )
@@ -191,6 +191,7 @@ cdef class BatchCommitter:
                 self.timed_end = end
                 self.timed_since = replica.active_at
                 self.timed_commit = sink.acks.commit.data.length > 0 or len(sink.acks.parts.awaiting_commit) > 0
+                self.gatherer.set_round_trip(0 if self.followers is None else self.followers.round_trip())
         if not replica.acks_need_sync:
             self.commit(end)
         self.gatherer.appended(count, sink.acks.count(), time.monotonic())

@@ -1,5 +1,6 @@
 cdef class BatchGatherer:
     cdef double commit_seconds
+    cdef double distance  # the round trip to the followers, or 0 if they are near
     cdef size_t expected  # 0 if the next batch does not wait
     cdef double deadline
     cdef bint after_acks  # whether the previous batch has been acked
@@ -10,10 +11,11 @@ cdef class BatchGatherer:
     cdef double interval  # the moving average of the differences of `number`
 
     cpdef void measured(self, double seconds) noexcept
+    cpdef void set_round_trip(self, double seconds) noexcept
     cpdef void record_batch_number(self, uint64_t number) noexcept
     cpdef void appended(self, size_t count, size_t unacked, double now) noexcept
     cpdef void acked(self, size_t publishers, double now) noexcept
-    cpdef bint is_one_of_many(self) noexcept
+    cpdef bint keeps_one_in_flight(self) noexcept
     cpdef double delay(self, size_t count, double now) noexcept
 
     # Internal to this part:

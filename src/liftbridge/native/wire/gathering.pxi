@@ -13,6 +13,9 @@
 # many partitions send their next message elsewhere. It has one batch in flight instead, while the other partitions keep
 # the disks and the network busy. Its batches thus grow with the load, although keys spread each request over all.
 #
+# With a distant follower, waiting for the previous commit would cost a round trip, during which nothing is busy. A
+# batch then waits no longer than it would if that follower were near, and any number of batches are in flight.
+#
 # Invariant: each wait of `delay` has a deadline, so a stuck commit delays a later batch by milliseconds at most.
 #
 # Uses: nothing
@@ -33,7 +36,11 @@ cdef class BatchGatherer:
 
     cpdef void measured(self, double seconds) noexcept:
         """Note how long a batch has needed from its arrival to its acks."""
-        self.commit_seconds = min(seconds, MAX_COMMIT_SECONDS)
+        self.commit_seconds = min(max(seconds - self.distance, 0), MAX_COMMIT_SECONDS)
+
+    cpdef void set_round_trip(self, double seconds) noexcept:
+        """Note the round trip to the farthest in-sync follower. That of the empty link does not grow with the load."""
+        self.distance = seconds if seconds > MAX_COMMIT_SECONDS else 0
 
     cpdef void record_batch_number(self, uint64_t number) noexcept:
         """Note the number of this partition's latest batch among all batches of the server."""
@@ -60,8 +67,9 @@ cdef class BatchGatherer:
         self.deadline = now + self.commit_seconds + publishers * PUBLISHER_SECONDS
         self.skipped = max(self.skipped - 1, 0)
 
-    cpdef bint is_one_of_many(self) noexcept:
-        return self.interval > MANY_INTERVAL
+    cpdef bint keeps_one_in_flight(self) noexcept:
+        """Return whether a batch should wait for the commit of the previous one, however long that takes."""
+        return self.interval > MANY_INTERVAL and not self.distance
 
     cpdef double delay(self, size_t count, double now) noexcept:
         """Return for how long a batch of `count` messages should still wait, or 0 if it should be appended now."""
