@@ -43,7 +43,7 @@ from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.partitions.appended_copies import append_copies, copies_of
 from liftbridge.broker.partitions.missing_copies import record_missing
-from liftbridge.broker.partitions.reading.availability import led_elsewhere_error
+from liftbridge.broker.partitions.reading.availability import led_elsewhere_error, unavailable_error
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
@@ -327,11 +327,11 @@ class RestoreHandler:
             raise _not_leading(partition)
         log = partition.replica_log.log
         with trio.move_on_after(TURN_TIMEOUT):
-            while not leader_role.ended and log.next_offset < after:
+            while _may_commit(partition, leader_role) and log.next_offset < after:
                 await partition.waiters.wait()
-        while not leader_role.ended and partition in self._moving_start:
+        while _may_commit(partition, leader_role) and partition in self._moving_start:
             await partition.waiters.wait()
-        if leader_role.ended:
+        if not _may_commit(partition, leader_role):
             raise _not_leading(partition)
         if log.next_offset < after:
             text = f"{partition} lacks the restored messages before offset {after}; begin the restore again"
@@ -400,11 +400,16 @@ def _check_restore(stream: StreamRecord, restore_id: bytes, created: int) -> Non
         raise rpc_error(Reason.ABORTED, text)
 
 
+def _may_commit(partition: PartitionReplica, leader_role: LeaderRole) -> bool:
+    """Return whether requests should wait here. A leader that is cut off does not learn of its successor."""
+    return not leader_role.ended and not partition.cut_off
+
+
 async def _wait_committed(partition: PartitionReplica, leader_role: LeaderRole, end: int) -> None:
     """Wait until the offsets below `end` are committed, but not for later ones. Raises RpcFailedError."""
-    while not leader_role.ended and partition.replica_log.high_watermark + 1 < end:
+    while _may_commit(partition, leader_role) and partition.replica_log.high_watermark + 1 < end:
         await partition.waiters.wait()
-    if leader_role.ended:
+    if not _may_commit(partition, leader_role):
         raise _not_leading(partition)
 
 
@@ -420,4 +425,6 @@ def _not_stored(partition: PartitionReplica, error: Exception) -> RpcFailedError
 
 
 def _not_leading(partition: PartitionReplica) -> RpcFailedError:
+    if partition.cut_off:
+        return unavailable_error(partition)
     return not_leader(partition.metadata.leader, f"{partition} has a new leader")
