@@ -34,6 +34,7 @@ _INITIAL_WINDOW = 512 << 10
 _MIN_WINDOW = 64 << 10
 _MAX_WINDOW = 32 << 20
 _REQUESTS_PER_WINDOW = 4
+_MAX_REQUEST_BYTES = 512 << 10  # above a server's window for a new call, 1 MiB, it would wait a round trip
 _MAX_REQUESTS = 2 * MAX_CONCURRENT_VISITS  # a small partition needs one for its messages and one for its end
 # The refusals that other requests can cause: one was overtaken for too long, or too many wait for a quota.
 _CROWDED_OUT = lc.StatusCode.ABORTED, lc.StatusCode.RESOURCE_EXHAUSTED
@@ -69,7 +70,7 @@ class RestorePipeline:
         """The size that the next request should have."""
         if not self._is_ordered:
             return BLOCK_BYTES  # each request costs a round trip
-        return min(self._window.size // _REQUESTS_PER_WINDOW, BLOCK_BYTES)
+        return min(self._window.size // _REQUESTS_PER_WINDOW, _MAX_REQUEST_BYTES)
 
     async def add(self, partition: Hashable, send: Send, size: int, next_offset: int) -> None:
         """Wait for room, and start a request with `size` bytes of messages that end before `next_offset`."""

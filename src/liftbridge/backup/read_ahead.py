@@ -57,7 +57,8 @@ class _ReadAheadBuffer:
     async def _add(self, part: _Part, block: backup_pb2.Block) -> None:
         while self._bytes >= READ_AHEAD_BYTES and (part.blocks or part is not self.parts[0]):
             await self._taken.wait()
-        size = block.ByteSize()
+        # `ByteSize` encodes the block, which would add a sixth to the processor time of a backup.
+        size = sum(map(len, block.messages.messages)) or block.ByteSize()
         part.blocks.append((block, size))
         self._bytes += size
         self._added.wake()
