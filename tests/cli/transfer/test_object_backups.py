@@ -80,6 +80,24 @@ patch("liftbridge.backup.objects.incremental.OBJECT_BYTES", 160_000)
     assert len([path for _, path in s3.requests if "/data/" in path]) == 1
 
 
+def test_objects_of_many_partitions_are_sent_and_fetched_together(shared, stubs, s3, url):
+    count = 12
+    name = create(stubs, partitions=count)
+    for partition in range(count):
+        publish_many(stubs, name, [b"%d" % partition], partition=partition)
+    together = threading.Barrier(count)
+
+    def gate(request, answer):
+        if "/data/" in request.path:
+            together.wait(TIMEOUT)
+        return answer()
+
+    s3.gate = gate
+    back_up(shared, url, name)
+    assert restored(shared, url, partitions=count) == contents(stubs, name, count)
+    assert values(name, url) == [b"%d" % partition for partition in range(count)]
+
+
 def test_backup_killed_after_each_change_leaves_a_backup_that_restores(shared, stubs, s3, url):
     """Requests that only read leave the storage as the one before them did."""
     name = create(stubs, partitions=2)
