@@ -13,6 +13,8 @@ For scenarios:
     workers.py       workers of a queue that use raw calls
     raw_rpc.py       gRPC calls without the client's retries and routing
     nats_client.py   a client of NATS that exchanges envelopes
+    commands.py      runs a command line
+    round_trips.py   compares the round trips of work on one partition and on a hundred
 
 For the scenarios of one feature:
     compacted_stream.py  a key that is deleted, erased or expires

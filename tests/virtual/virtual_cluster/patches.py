@@ -92,6 +92,8 @@ def _replace_threads() -> None:
     trio.lowlevel.start_thread_soon = threads.start_thread_soon
     trio.from_thread.run = threads.run_in_event_loop
     anyio.run = lambda function, *args, **_: threads.run_in_event_loop(function, *args)
+    real_run = trio.run
+    trio.run = lambda *args, **more: (anyio.run if threads.is_in_thread() else real_run)(*args, **more)
 
 
 def _replace_network() -> None:

@@ -79,7 +79,7 @@ def block_on(awaited: Callable[[], Awaitable[None]], what: str) -> None:
 
 
 def run_in_event_loop(function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
-    """Replace `trio.from_thread.run`, and `anyio.run` in a thread."""
+    """Replace `trio.from_thread.run`, and `anyio.run` and `trio.run` in a thread."""
     results = []
 
     async def run() -> None:
@@ -163,6 +163,11 @@ async def _perform(work: Callable[[], Any], *, may_block: bool = False) -> outco
         result = outcome.capture(work)
     await _switch_threads()
     return result
+
+
+async def run_blocking(work: Callable[[], Any]) -> Any:
+    """Run work that may wait for an event loop of its own, such as a command."""
+    return (await _perform(work, may_block=True)).unwrap()
 
 
 async def run_sync(
