@@ -57,7 +57,7 @@ class Script:
     async def place(self, client: Client) -> None:
         """Let the second server lead partition 0, so that no seed gives a single partition a shorter way."""
         first, second, _ = self.cluster.names
-        await reassign(first, [second, first])
+        await reassign(self.entries[0], [second, first])
         await wait_healthy(self.cluster)
         await client.cluster.elect(STREAM, [0], leader=second)
 
