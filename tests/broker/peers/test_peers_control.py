@@ -8,11 +8,11 @@ import pytest
 import trio
 from peers_support import Node, append, greet, linked, net, own, stranger, timeout_now, wait_idle
 
-from liftbridge.broker.peers import LinkError, link_limits
+from liftbridge.broker.peers import LinkError, handshake, link_limits
 from liftbridge.broker.peers.control import _REQUEST, _REQUEST_HEAD
 from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.broker.peers.priority_queues import MessagePriority
-from liftbridge.broker.requests import RequestDeclinedError, ResponseLostError, UnreachableError
+from liftbridge.broker.requests import BulkAnswer, RequestDeclinedError, ResponseLostError, UnreachableError
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.raft import SnapshotChunk, SnapshotMeta, encode_message
 from liftbridge.core.raft.messages import RaftMembership
@@ -412,3 +412,24 @@ async def test_total_number_of_links_is_limited(monkeypatch):
                 with pytest.raises(LinkError, match="of at most 2"):
                     await greet(messages, PeerLinkKind.CONTROL, own(3), node)
             nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("level", [1, handshake.LEVEL])
+async def test_bulk_answers_and_snapshots_of_many_windows_reach_servers_of_each_level(monkeypatch, level):
+    async def answer(kind, payload):
+        if kind != "bulk":
+            raise RequestDeclinedError("there is no such handler")
+        return BulkAnswer(content)
+
+    monkeypatch.setattr(handshake, "LEVEL", level)
+    content = bytes(range(256)) * 10_000
+    async with net() as made:
+        one, other = await two(made)
+        for node, peer in (one, other), (other, one):
+            node.peers._links.control_of(peer.id)._answer = answer
+        meta = SnapshotMeta(9, 2, RaftMembership(frozenset({1, 2})))
+        chunk = SnapshotChunk(2, 1, 2, 5, 1, meta, 0, len(content), 0, content)
+        other.peers.send(chunk)
+        assert await one.peers.ask(2, "bulk", b"") == content
+        await one.until(lambda: bool(one.delivered))
+        assert one.delivered == [chunk]

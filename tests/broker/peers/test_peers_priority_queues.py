@@ -71,7 +71,7 @@ async def test_sender_of_important_messages_waits_for_space(autojump_clock):
     assert pieces[-1] == b"\x81late"
 
 
-@pytest.mark.parametrize("piece", [b"\x04", b"\x84x", bytes(link_limits.MAX_PIECE + 2)])
+@pytest.mark.parametrize("piece", [b"\x05", b"\x85x", bytes(link_limits.MAX_PIECE + 2)])
 def test_invalid_piece_ends_the_link(piece):
     with pytest.raises(LinkError):
         MessageReassembler().add(piece)

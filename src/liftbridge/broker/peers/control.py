@@ -3,6 +3,10 @@
 Raft tolerates lost messages, so they are dropped when the link's queue is full. The sender of a request gets
 a response, or an error if the link is lost. If the sender stops waiting, the request is cancelled on the
 other server.
+
+Priorities help only until a message enters the socket. Snapshots and the answers of bulk requests therefore
+also stay within a window (`link_window.py`), so that they keep no long queue on the network. Its marks are
+requests that no server has a handler for, which all releases decline at once.
 """
 
 from __future__ import annotations
@@ -13,7 +17,7 @@ from typing import TypeAlias
 
 import trio
 
-from liftbridge.broker.requests import RequestDeclinedError, ResponseLostError, UnreachableError
+from liftbridge.broker.requests import BulkAnswer, RequestDeclinedError, ResponseLostError, UnreachableError
 from liftbridge.core.raft import (
     AppendEntriesRequest,
     CodecError,
@@ -28,8 +32,9 @@ from liftbridge.util.containment import report_failure
 from . import link_limits
 from .call_pipe import HandshakeChannel
 from .link import PeerLink
+from .link_window import LinkWindow
 from .model import LinkError, PeerLinkKind, ServerIdentity
-from .priority_queues import MessagePriority, MessageReassembler, PrioritySendQueues
+from .priority_queues import BULK, URGENT, MessagePriority, MessageReassembler, PrioritySendQueues, last_piece
 
 RequestHandler: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
 
@@ -42,6 +47,7 @@ _CANCEL = 5
 _ID = struct.Struct("<BQ")
 _REQUEST_HEAD = struct.Struct("<BQB")
 _FAILED_HEAD = struct.Struct("<BQB")
+_MARK_KIND = b"link.mark"
 _NOT_HANDLED = 1
 _UNKNOWN_OUTCOME = 2
 _TOO_LONG = f"a request or response has more than {link_limits.MAX_REQUEST_BYTES} bytes"
@@ -89,6 +95,9 @@ class PeerControlLink(PeerLink):
         self._asked: dict[int, _PendingRequest] = {}
         self._answering: dict[int, trio.CancelScope] = {}
         self._answers: trio.Nursery | None = None
+        self._window = LinkWindow()
+        self._bulk_sent = self._bulk_marked = 0  # positions in that window
+        self._marks: set[int] = set()  # the ids of the unanswered ones
 
     def send(self, message: RaftMessageBase) -> bool:
         """Send a Raft message. Returns False if it was dropped because the queue is full."""
@@ -148,9 +157,32 @@ class PeerControlLink(PeerLink):
 
     def _send_pieces(self) -> None:
         # Pieces stay in their queues while the connection is full, so that urgent ones can overtake them.
-        while not self.output.queue and (piece := self._out.take()):
+        while not self.output.queue and (piece := self._out.take(URGENT) or self._take_bulk()):
             self.output.add_message(piece)
             self.output.flush()
+
+    def _take_bulk(self) -> bytes:
+        """Return the next piece of bulk data that fits the window, or a mark if one is due, or no bytes."""
+        has_bulk = self._out.has_bulk
+        unmarked = self._bulk_sent - self._bulk_marked
+        # A transfer begins with a mark, which measures the empty link, and ends with one.
+        if unmarked >= self._window.step or (not self._marks if has_bulk else unmarked):
+            return self._new_mark()
+        if not has_bulk or self._bulk_sent >= self._window.limit:
+            return b""
+        piece = self._out.take(BULK, self._window.step)
+        self._bulk_sent += len(piece)
+        return piece
+
+    def _new_mark(self) -> bytes:
+        number = self._next_id
+        self._next_id += 1
+        self._marks.add(number)
+        self._bulk_marked = self._bulk_sent
+        self._window.on_mark(number, self._bulk_sent, trio.current_time())
+        return last_piece(
+            MessagePriority.REQUESTS, _REQUEST_HEAD.pack(_REQUEST, number, len(_MARK_KIND)) + _MARK_KIND
+        )
 
     def _take_piece(self, piece: bytes) -> int:
         try:
@@ -165,7 +197,8 @@ class PeerControlLink(PeerLink):
         if kind == _RAFT:
             self._take_raft(message[1:])
             return
-        if priority is not MessagePriority.REQUESTS or len(message) < _ID.size:
+        is_bulk_answer = priority is MessagePriority.BULK_ANSWERS and kind == _RESPONSE
+        if not (priority is MessagePriority.REQUESTS or is_bulk_answer) or len(message) < _ID.size:
             raise LinkError(
                 f"received an invalid message of {len(message)} bytes, kind {kind}, priority {priority.name}"
             )
@@ -222,41 +255,43 @@ class PeerControlLink(PeerLink):
 
     async def _answer_one(self, scope: trio.CancelScope, number: int, kind: str, payload: bytes) -> None:
         try:
-            message = await self._answered(scope, number, kind, payload)
-            if message is not None:
-                await self._out.put_when_there_is_room(MessagePriority.REQUESTS, message)
+            with scope:  # a cancelled request needs no response, even if that is ready and waits for room
+                await self._out.put_when_there_is_room(*await self._answered(number, kind, payload))
         finally:
             del self._answering[number]
 
-    async def _answered(
-        self, scope: trio.CancelScope, number: int, kind: str, payload: bytes
-    ) -> bytes | None:
-        """Run the handler of a request and return the encoded response, or None if the request
-        was cancelled."""
-        answered: bytes | None = None
-        failure = b""
+    async def _answered(self, number: int, kind: str, payload: bytes) -> tuple[MessagePriority, bytes]:
+        """Run the handler of a request, and return the priority and the encoding of the response."""
         try:
-            with scope:
-                answered = await self._answer(kind, payload)
+            answer = await self._answer(kind, payload)
         except RequestDeclinedError as error:
             failure = bytes((_NOT_HANDLED,)) + str(error).encode()[:1024]
         except Exception as error:
             report_failure("request", f"kind {kind}", error)
             failure = bytes((_UNKNOWN_OUTCOME,)) + type(error).__name__.encode()
-        if answered is not None and len(answered) + _ID.size > link_limits.MAX_REQUEST_BYTES:
-            answered = None
+        else:
+            if len(answer) + _ID.size <= link_limits.MAX_REQUEST_BYTES:
+                return self._priority_of(answer), _ID.pack(_RESPONSE, number) + answer
             failure = bytes((_UNKNOWN_OUTCOME,)) + _TOO_LONG.encode()
-        if answered is not None:
-            return _ID.pack(_RESPONSE, number) + answered
-        if failure:
-            return _ID.pack(_FAILED, number) + failure
-        return None
+        return MessagePriority.REQUESTS, _ID.pack(_FAILED, number) + failure
+
+    def _priority_of(self, answer: bytes) -> MessagePriority:
+        is_bulk = isinstance(answer, BulkAnswer) and len(answer) >= link_limits.MIN_BULK_BYTES
+        return (
+            MessagePriority.BULK_ANSWERS
+            if is_bulk and self.other.interleaves_bulk
+            else MessagePriority.REQUESTS
+        )
 
     # Responses from the other server
 
     def _take_answer(self, number: int, payload: bytes, error: Exception | None) -> None:
         waiting = self._asked.pop(number, None)
-        if waiting is not None:  # otherwise the caller has stopped waiting
+        if number in self._marks:
+            self._marks.remove(number)
+            self._window.on_echo(number, trio.current_time())
+            self._send_soon()
+        elif waiting is not None:  # otherwise the caller has stopped waiting
             waiting.payload = payload
             waiting.error = error
             waiting.answered.set()

@@ -48,6 +48,8 @@ LINK_WAIT_TIMEOUT = 1.0
 
 MAX_PIECE = 64 * KIB
 """Control messages are split into pieces of this size, so that more urgent ones can be sent in between."""
+MIN_BULK_BYTES = 8 * KIB
+"""A smaller answer is sent like any other, even if its kind of request is bulk work."""
 MAX_INLINE_WORK = 1024
 """How many batches or reports a link handles before other tasks run. A control message counts as several."""
 MAX_RAFT_BYTES = 64 * MIB
@@ -57,7 +59,7 @@ MAX_REQUEST_BYTES = 36 * MIB
 MAX_KIND_BYTES = 64
 MAX_UNANSWERED = 1024
 """The maximum number of outstanding requests on one link, in each direction."""
-QUEUE_BYTES = (1 * MIB, 8 * MIB, 16 * MIB, 4 * MIB)
+QUEUE_BYTES = (1 * MIB, 8 * MIB, 16 * MIB, 8 * MIB, 0)
 """The size limit of a control link's queue for each priority. An empty queue always accepts one message."""
 
 INITIAL_WINDOW = 256 * KIB

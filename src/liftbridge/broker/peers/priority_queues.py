@@ -12,7 +12,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import IntEnum
 
 import trio
@@ -31,6 +31,8 @@ class MessagePriority(IntEnum):
     REQUESTS = 1
     ENTRIES = 2
     SNAPSHOTS = 3
+    BULK_ANSWERS = 4
+    """Only for a server that `interleaves_bulk`."""
 
 
 _MAX_MESSAGE_BYTES = {
@@ -38,7 +40,16 @@ _MAX_MESSAGE_BYTES = {
     MessagePriority.REQUESTS: link_limits.MAX_REQUEST_BYTES,
     MessagePriority.ENTRIES: link_limits.MAX_RAFT_BYTES,
     MessagePriority.SNAPSHOTS: link_limits.MAX_RAFT_BYTES,
+    MessagePriority.BULK_ANSWERS: link_limits.MAX_REQUEST_BYTES,
 }
+# These have to stay within the link's window. Raft would take entries that wait for it for lost.
+BULK = (MessagePriority.SNAPSHOTS, MessagePriority.BULK_ANSWERS)
+URGENT = tuple(priority for priority in MessagePriority if priority not in BULK)
+
+
+def last_piece(priority: int, message: bytes) -> bytes:
+    """Return the piece that ends a message."""
+    return b"%c%s" % (priority | _LAST, message)
 
 
 class PrioritySendQueues:
@@ -69,13 +80,17 @@ class PrioritySendQueues:
         while not self.put(priority, message):
             await self._room.park()
 
-    def take(self) -> bytes:
+    @property
+    def has_bulk(self) -> bool:
+        return any(self._queues[priority] for priority in BULK)
+
+    def take(self, priorities: Iterable[int] = MessagePriority, size: int = link_limits.MAX_PIECE) -> bytes:
         """Remove and return the next piece of the most urgent message, or no bytes if there is none."""
-        for priority, queue in enumerate(self._queues):
-            if queue:
+        for priority in priorities:
+            if queue := self._queues[priority]:
                 message = queue[0]
                 begin = self._sent[priority]
-                end = self._sent[priority] = begin + link_limits.MAX_PIECE
+                end = self._sent[priority] = begin + min(size, link_limits.MAX_PIECE)
                 if end < len(message):
                     return b"%c%s" % (priority, message[begin:end])
                 queue.popleft()
@@ -83,7 +98,7 @@ class PrioritySendQueues:
                 self._sent[priority] = 0
                 if self._room:
                     self._room.unpark_all()
-                return b"%c%s" % (priority | _LAST, message[begin:])
+                return last_piece(priority, message[begin:])
         return b""
 
 

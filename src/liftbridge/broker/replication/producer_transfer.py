@@ -35,7 +35,7 @@ def _decode_key(data: bytes) -> PartitionKey:
     return uuid.UUID(bytes=stream_id), partition
 
 
-SAVED_PRODUCERS = PeerRequest("replication.producers", Codec(_encode_key, _decode_key), BYTES)
+SAVED_PRODUCERS = PeerRequest("replication.producers", Codec(_encode_key, _decode_key), BYTES, is_bulk=True)
 
 
 async def ask_producers(requests: RequestRouter, server: str, key: PartitionKey) -> bytes | None:

@@ -24,7 +24,9 @@ from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.log import CorruptBatchError, Log, LogError, differing_digests, xxh64
 from liftbridge.proto import internal_pb2
 
-COMPARE_RANGE = PeerRequest("replicas.compare_range", internal_pb2.CompareRange, internal_pb2.ComparedRange)
+COMPARE_RANGE = PeerRequest(
+    "replicas.compare_range", internal_pb2.CompareRange, internal_pb2.ComparedRange, is_bulk=True
+)
 # How many bytes of the leader's log are compared in one request.
 RANGE_BYTES = 1 << 20
 # The maximum size of the digests in a response. A replica may have far more messages in a range than the

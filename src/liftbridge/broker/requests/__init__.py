@@ -6,7 +6,7 @@ a value, `NoResponse`, so the type checker makes each caller decide what it mean
 bytes, through a third server if a link is broken (`detours.py`).
 """
 
-from .declarations import BYTES, NOTHING, TEXT, Answer, Codec, PeerRequest, Question
+from .declarations import BYTES, NOTHING, TEXT, Answer, BulkAnswer, Codec, PeerRequest, Question
 from .detours import DetourTable
 from .failures import NoResponse, RequestDeclinedError, ResponseLostError, UnreachableError
 from .router import RequestRouter, answered
@@ -16,6 +16,7 @@ __all__ = [
     "NOTHING",
     "TEXT",
     "Answer",
+    "BulkAnswer",
     "Codec",
     "DetourTable",
     "NoResponse",

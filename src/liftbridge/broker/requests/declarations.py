@@ -43,13 +43,26 @@ BYTES: Codec[bytes] = Codec(bytes, bytes)
 TEXT: Codec[str] = Codec(str.encode, lambda data: data.decode(errors="replace"))
 
 
+class BulkAnswer(bytes):
+    """An encoded answer that the link sends within its window, and behind all other messages."""
+
+
 class PeerRequest(Generic[Question, Answer]):
-    """A kind of request. `question` and `answer` are each a class of protobuf messages or a codec."""
+    """A kind of request. `question` and `answer` are each a class of protobuf messages or a codec.
+
+    `is_bulk` means that the answers can be large, and that no live message waits for them.
+    """
 
     def __init__(
-        self, name: str, question: type[Question] | Codec[Question], answer: type[Answer] | Codec[Answer]
+        self,
+        name: str,
+        question: type[Question] | Codec[Question],
+        answer: type[Answer] | Codec[Answer],
+        *,
+        is_bulk: bool = False,
     ) -> None:
         self.name = name
+        self._is_bulk = is_bulk
         self.question: Codec[Question] = Codec.of(question)
         self.answer: Codec[Answer] = Codec.of(answer)
 
@@ -73,4 +86,5 @@ class PeerRequest(Generic[Question, Answer]):
 
     async def handle(self, handler: Callable[[Question], Awaitable[Answer]], payload: bytes) -> bytes:
         """Pass a question that another server has sent to `handler`, and return the encoded answer."""
-        return self.answer.encode(await handler(self.question.decode(payload)))
+        encoded = self.answer.encode(await handler(self.question.decode(payload)))
+        return BulkAnswer(encoded) if self._is_bulk else encoded
