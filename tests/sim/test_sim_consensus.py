@@ -29,7 +29,7 @@ from liftbridge.sim.seeds import SimulationTotals, profile_of, runs
 
 run = RaftSimulation.run
 
-SEEDS = soak(5, 20)  # of each profile
+SEEDS = soak(10, 20)  # of each profile
 
 
 @pytest.mark.slow

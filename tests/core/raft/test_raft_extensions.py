@@ -259,12 +259,13 @@ def test_probe_of_compacted_entry_becomes_snapshot():
     assert core.log.base_index == 4
     core.tick(0)
     core.tick(0)
-    (piece,) = to(store(core), 3, SnapshotChunk)
+    piece, second = to(store(core), 3, SnapshotChunk)
     assert (piece.meta.index, piece.offset, piece.total, piece.data) == (4, 0, 16, b"01234567")
+    assert (second.offset, len(second.data)) == (8, 8)
 
 
 def snapshotting():
-    """A leader that has sent the first chunk of a snapshot to follower 3."""
+    """A leader that has sent both chunks of a snapshot to follower 3. Also returns the first one."""
     core = leading(2, 2)
     store(core)
     accept(core, 2, 4)
@@ -283,7 +284,7 @@ def chunk_reply(core, piece, received, *, sequence=None, installed=False):
     )
 
 
-def test_snapshot_chunk_is_resent_only_to_responding_follower():
+def test_snapshot_chunks_are_resent_only_when_the_follower_says_that_it_lacks_them():
     core, piece = snapshotting()
     for _ in range(10):
         core.tick(0)
@@ -292,15 +293,29 @@ def test_snapshot_chunk_is_resent_only_to_responding_follower():
     accept(core, 3, 0)
     core.tick(0)
     core.tick(0)
-    (again,) = to(store(core), 3, SnapshotChunk)
+    (question,) = to(store(core), 3, SnapshotChunk)
+    assert (question.offset, question.data) == (16, b"")
+    chunk_reply(core, question, 0)
+    again, _ = to(store(core), 3, SnapshotChunk)
     assert (again.offset, again.data) == (piece.offset, piece.data)
+
+
+def test_chunk_that_takes_several_heartbeats_is_not_sent_again():
+    core, piece = snapshotting()
+    sent = []
+    for _ in range(4):
+        accept(core, 2, 4)
+        accept(core, 3, 0)
+        core.tick(0)
+        core.tick(0)
+        sent += to(store(core), 3, SnapshotChunk)
+    chunk_reply(core, piece, 8)
+    assert not any(each.data for each in (*sent, *to(store(core), 3, SnapshotChunk)))
 
 
 def test_repeated_chunk_reply_sends_no_further_chunk():
     core, piece = snapshotting()
     chunk_reply(core, piece, 8)
-    (second,) = to(store(core), 3, SnapshotChunk)
-    assert second.offset == 8
     chunk_reply(core, piece, 8)
     chunk_reply(core, piece, 0)
     assert not to(store(core), 3, SnapshotChunk)

@@ -10,7 +10,6 @@ follower's log ends.
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
@@ -140,8 +139,8 @@ class RaftLeaderState:
             return
         self._send_commit(node, progress)
         if progress.mode is ReplicationMode.SNAPSHOT and progress.idle_heartbeats():
-            progress.waiting = False
-            self._send(node, progress)
+            # The chunks may only be slow. The reply to an empty one behind them shows whether any was lost.
+            self._send_chunk(node, progress, 0)
 
     def _proven(self, progress: RaftFollowerProgress) -> int:
         """Return the follower's match index, or 0 if that entry has been compacted from the leader's log."""
@@ -163,7 +162,7 @@ class RaftLeaderState:
             )
             progress.send_snapshot(self._core.sequence + 1, self._core.snapshot)
         if progress.mode is ReplicationMode.SNAPSHOT:
-            self._send_chunk(node, progress)
+            self._send_chunks(node, progress)
             return
         if progress.mode is ReplicationMode.PROBE:
             if not progress.waiting:
@@ -206,24 +205,35 @@ class RaftLeaderState:
         )
         return sequence
 
-    def _send_chunk(self, node: NodeId, progress: RaftFollowerProgress) -> None:
-        if progress.waiting:
-            return
+    def _send_chunks(self, node: NodeId, progress: RaftFollowerProgress) -> None:
+        """Send further chunks without waiting for replies, within the same limits as entries."""
+        assert progress.snapshot is not None
+        options = self._options
+        total = len(progress.snapshot.state)
+        while not progress.chunks or (
+            progress.sent_offset < min(total, progress.offset + options.max_in_flight_bytes)
+            and len(progress.chunks) < options.max_in_flight
+        ):
+            size = min(options.chunk_bytes, total - progress.sent_offset)
+            progress.chunks.append((self._send_chunk(node, progress, size), progress.sent_offset + size))
+
+    def _send_chunk(self, node: NodeId, progress: RaftFollowerProgress, size: int) -> int:
         assert progress.snapshot is not None
         state = progress.snapshot.state
-        progress.waiting = True
-        progress.chunk = self._core.next_sequence()
+        offset = progress.sent_offset
+        sequence = self._core.next_sequence()
         self._core.send(
             SnapshotChunk(
                 *self._core.header(node),
-                sequence=progress.chunk,
+                sequence=sequence,
                 meta=progress.snapshot.meta,
-                offset=progress.offset,
+                offset=offset,
                 total=len(state),
-                checksum=zlib.crc32(state),
-                data=state[progress.offset : progress.offset + self._options.chunk_bytes],
+                checksum=progress.checksum,
+                data=state[offset : offset + size],
             )
         )
+        return sequence
 
     def broadcast_commit(self) -> None:
         """Send the commit index to followers without waiting for the next entries."""
@@ -316,9 +326,7 @@ class RaftLeaderState:
         return min(place, reply.prev_index - 1, reply.last_index)
 
     def _on_chunk_reply(self, progress: RaftFollowerProgress, reply: SnapshotReply) -> None:
-        if progress.snapshot is not None and reply.sequence == progress.chunk:
-            progress.waiting = False
-            progress.offset = min(reply.received, len(progress.snapshot.state))
+        progress.chunk_answered(reply.sequence, reply.received)
         if not reply.installed:
             return
         advanced = self._matched(progress, reply.source, reply.index)

@@ -26,7 +26,7 @@ class RaftNodeOptions:
         heartbeat_ticks: time between two messages of a leader to a follower.
         max_append_entries, max_append_bytes: the limits of one message, which always has at least one entry.
         max_in_flight, max_in_flight_bytes: the limits on the number and total size of unacknowledged appends
-            to one follower. A single append is allowed regardless of its size.
+            or chunks to one follower. A single one is allowed regardless of its size.
         chunk_bytes: size of the part of a snapshot in one message.
         max_snapshot_bytes: maximum size of a snapshot that a follower accepts.
         retained_entries: entries before a snapshot that stay in memory for slightly slower followers.

@@ -11,6 +11,7 @@ changes nothing.
 
 from __future__ import annotations
 
+import zlib
 from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
@@ -37,14 +38,14 @@ class RaftFollowerProgress:
         since: sequence number of the first message in this mode.
         active: whether it has answered since the last quorum check.
         answered: the leader's tick at its last answer; None before the first.
-        waiting: whether a probe or a part of a snapshot is unanswered. A probe is repeated without entries at
-            the next heartbeat, a part of a snapshot after two heartbeats.
+        waiting: whether a probe is unanswered. It is repeated without entries at the next heartbeat.
         commit_sent: the highest commit index that was sent to it.
         in_flight: sequence number, last index and size of each unanswered message with entries.
         in_flight_bytes: the sum of these sizes.
         snapshot: the snapshot that is being sent.
         offset: number of its bytes that have arrived.
-        chunk: sequence number of the last snapshot chunk.
+        checksum: that of the snapshot.
+        chunks: sequence number and end of each unanswered chunk of the snapshot.
         responsive: whether it has answered since the last heartbeat.
     """
 
@@ -61,7 +62,8 @@ class RaftFollowerProgress:
     in_flight_bytes: int = 0
     snapshot: RaftStateSnapshot | None = None
     offset: int = 0
-    chunk: int = 0
+    checksum: int = 0
+    chunks: deque[tuple[int, int]] = field(default_factory=deque)
     responsive: bool = False
     _chunk_at_heartbeat: int = 0
 
@@ -86,6 +88,23 @@ class RaftFollowerProgress:
     def send_snapshot(self, sequence: int, snapshot: RaftStateSnapshot) -> None:
         self._enter(ReplicationMode.SNAPSHOT, sequence)
         self.snapshot = snapshot
+        self.checksum = zlib.crc32(snapshot.state)
+
+    @property
+    def sent_offset(self) -> int:
+        """The number of bytes of the snapshot that have arrived or are on their way."""
+        return self.chunks[-1][1] if self.chunks else self.offset
+
+    def chunk_answered(self, sequence: int, received: int) -> None:
+        """Record that the follower had `received` bytes after the chunk `sequence` and all earlier ones."""
+        if self.snapshot is None or not self.chunks or sequence < self.chunks[0][0]:
+            return
+        expected = self.offset
+        while self.chunks and self.chunks[0][0] <= sequence:
+            expected = self.chunks.popleft()[1]
+        self.offset = min(received, len(self.snapshot.state))
+        if self.offset != expected:
+            self.chunks.clear()  # the later ones do not continue what the follower has
 
     def sent(self, sequence: int, last: int, size: int) -> None:
         """Record that a message with `size` bytes of entries up to `last` was sent."""
@@ -112,12 +131,13 @@ class RaftFollowerProgress:
         return bool(self.in_flight) and self.in_flight[0][0] < sequence
 
     def idle_heartbeats(self) -> bool:
-        """Return whether the pending snapshot chunk was already unanswered at the last heartbeat.
+        """Return whether the oldest pending chunk was already unanswered at the last heartbeat.
 
-        Only a responsive follower counts, so that chunks are not resent to an unreachable one forever.
+        Only a responsive follower counts, so that an unreachable one is not asked about it forever.
         """
-        idle = self.waiting and self._chunk_at_heartbeat == self.chunk and self.responsive
-        self._chunk_at_heartbeat = self.chunk
+        oldest = self.chunks[0][0] if self.chunks else 0
+        idle = 0 < oldest == self._chunk_at_heartbeat and self.responsive
+        self._chunk_at_heartbeat = oldest
         self.responsive = False
         return idle
 
@@ -128,4 +148,5 @@ class RaftFollowerProgress:
         self.in_flight.clear()
         self.in_flight_bytes = 0
         self.snapshot = None
+        self.chunks.clear()
         self.offset = 0
