@@ -9,12 +9,16 @@ import statistics
 
 import pytest
 import trio
+from virtual_cluster.peer_requests import count_requests
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import form_quiet, restart
+from virtual_cluster.servers import form_quiet, restart, segments, start, stop, wait_isr, wait_log
 from virtual_cluster.steps import replica_messages, until, wait_healthy, within
 from virtual_cluster.world import world
 
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.peers import handshake
+from liftbridge.broker.requests import NoResponse
+from liftbridge.broker.requests.detours import REACHED
 from liftbridge.client import AckPolicy, Move
 
 MB = 1_000_000
@@ -236,3 +240,46 @@ async def test_follower_of_an_older_release_gets_whole_batches_within_the_window
         tasks.start_soon(place, client, "old", "s1", FAR)
         await trio.sleep(1.5)
         await expect_shared_link(cluster, client, *NARROW, round_trips=8)
+
+
+async def lose_log(cluster, client, size, link):
+    """Let FAR lose a segment of `size` bytes, and start it again behind `link`."""
+    await create(client, "live", "s1", FAR)
+    await client.create_stream("old", replication_factor=2, compression="none", segment_max_bytes=size)
+    await place(client, "old", "s1", FAR)
+    await fill(client, "old", size + MB)
+    await stop(cluster, FAR)
+    max(segments(cluster, FAR), key=lambda path: path.stat().st_size).unlink()
+    cluster.network.link(FAR, NEAR, *link)
+    await start(cluster, FAR)
+
+
+@scenario
+async def test_repair_yields_to_live_acks_and_to_requests(cluster):
+    await form_quiet(cluster)
+    async with cluster.client("s1") as client, trio.open_nursery() as tasks:
+
+        async def ask_on_the_same_connection():
+            with cluster.inside(FAR) as services:
+                requests = services[ClusterService].cluster.requests
+            for _ in range(10):
+                answer = await requests.ask("s1", REACHED, None, 0.25)
+                assert not isinstance(answer, NoResponse), answer
+                await trio.sleep(0.1)
+
+        await lose_log(cluster, client, 16 * MB, NARROW)
+        await wait_isr(cluster, "s1", FAR, stream="live")
+        await trio.sleep(1)
+        tasks.start_soon(ask_on_the_same_connection)
+        await expect_shared_link(cluster, client, *NARROW)
+        await wait_log(FAR, "repaired")
+
+
+@scenario
+async def test_repair_takes_no_round_trip_for_each_block(cluster):
+    await form_quiet(cluster)
+    async with cluster.client("s1") as client:
+        requests = count_requests()
+        await lose_log(cluster, client, 40 * MB, (0.1, 50 * MB))
+        await wait_log(FAR, "repaired")
+        assert requests["replicas.read_range"] <= 6

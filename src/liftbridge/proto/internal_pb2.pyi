@@ -1635,7 +1635,7 @@ class RecordGaps(_message.Message):
     def __init__(self, changes: _Optional[_Iterable[_Union[RecordGaps.Change, _Mapping]]] = ...) -> None: ...
 
 class ReadRange(_message.Message):
-    __slots__ = ("partition", "leader_epoch", "first", "next", "skip", "epochs", "same_epochs_only", "unclean_epoch")
+    __slots__ = ("partition", "leader_epoch", "first", "next", "skip", "epochs", "same_epochs_only", "unclean_epoch", "max_bytes")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
@@ -1644,6 +1644,7 @@ class ReadRange(_message.Message):
     EPOCHS_FIELD_NUMBER: _ClassVar[int]
     SAME_EPOCHS_ONLY_FIELD_NUMBER: _ClassVar[int]
     UNCLEAN_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
     partition: ReplicaId
     leader_epoch: int
     first: int
@@ -1652,7 +1653,8 @@ class ReadRange(_message.Message):
     epochs: _containers.RepeatedCompositeFieldContainer[EpochEnd]
     same_epochs_only: bool
     unclean_epoch: int
-    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., leader_epoch: _Optional[int] = ..., first: _Optional[int] = ..., next: _Optional[int] = ..., skip: _Optional[int] = ..., epochs: _Optional[_Iterable[_Union[EpochEnd, _Mapping]]] = ..., same_epochs_only: bool = ..., unclean_epoch: _Optional[int] = ...) -> None: ...
+    max_bytes: int
+    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., leader_epoch: _Optional[int] = ..., first: _Optional[int] = ..., next: _Optional[int] = ..., skip: _Optional[int] = ..., epochs: _Optional[_Iterable[_Union[EpochEnd, _Mapping]]] = ..., same_epochs_only: bool = ..., unclean_epoch: _Optional[int] = ..., max_bytes: _Optional[int] = ...) -> None: ...
 
 class EpochEnd(_message.Message):
     __slots__ = ("epoch", "end")

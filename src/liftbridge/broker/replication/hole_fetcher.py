@@ -3,6 +3,10 @@
 The leader is asked first, then the in-sync replicas, and then the rest. Each is asked only for what the
 earlier ones lack, so replicas with different damage complement each other.
 
+Only a response shows where the next request has to begin, so each one costs a round trip. Several holes are
+therefore fetched at a time, and a distant replica is asked for as much as it sends in `RESPONSE_SECONDS`. The
+link keeps such responses from delaying other messages (`peers/control.py`).
+
 Invariant: an attempt fetches little more than `MAX_FETCHED_BYTES`, however large the holes are.
 
 Tests: tests/broker/replication/test_repairer.py.
@@ -12,13 +16,25 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, ask_range
+import trio
+
+from liftbridge.broker.replication.range_transfer import (
+    MAX_RESPONSE_BYTES,
+    RESPONSE_BYTES,
+    RangeRequestRefusedError,
+    ask_range,
+)
 from liftbridge.broker.replication.replica import RepairableReplica
 from liftbridge.broker.requests import RequestRouter
 from liftbridge.core.offset_ranges import OffsetRanges, joined, without
 from liftbridge.log import DamagedLogRange, ReceivedBatches, ReplicaBatchRange
+from liftbridge.util.concurrency import visit_all
 
 MAX_FETCHED_BYTES = 64 << 20
+MAX_CONCURRENT_HOLES = 16
+RESPONSE_SECONDS = 1.0
+# A replica that responds this fast is near. Larger responses would only occupy both servers for longer.
+_NEAR_SECONDS = 0.03
 
 
 class HoleFetcher:
@@ -34,6 +50,7 @@ class HoleFetcher:
         self._requests = requests
         self._replica = replica
         self._size = 0
+        self._concurrency = 1
         self._log_start = 0  # the highest log start among the replicas that have responded
         self.copied: list[ReplicaBatchRange] = []
         self.sources: dict[str, None] = {}
@@ -61,27 +78,40 @@ class HoleFetcher:
             each for each in dict.fromkeys((*metadata.replicas, *departing)) if each != self._requests.own
         ]
         sources = sorted(others, key=lambda each: (each != metadata.leader, each not in metadata.isr))
-        for damaged in damage:
+
+        async def fetch_hole(damaged: DamagedLogRange) -> list[ReplicaBatchRange]:
+            copied: list[ReplicaBatchRange] = []
             missing = [(damaged.first_offset, damaged.next_offset)]
             if damaged.first_offset < damaged.next_offset:  # otherwise only an epoch's marker is missing
                 missing = list(without(missing, given_up))
             for source in sources:
                 if source not in self.unanswered:
-                    missing = [rest for part in missing for rest in await self._read(source, *part)]
+                    missing = [rest for part in missing for rest in await self._read(source, *part, copied)]
+            return copied
 
-    async def _read(self, source: str, place: int, next_offset: int) -> list[tuple[int, int]]:
-        """Fetch a range from one replica. Returns the parts that it does not have."""
+        self._concurrency = min(len(damage), MAX_CONCURRENT_HOLES)
+        for copied in await visit_all(fetch_hole, damage, MAX_CONCURRENT_HOLES):
+            self.copied += copied
+
+    async def _read(
+        self, source: str, place: int, next_offset: int, copied: list[ReplicaBatchRange]
+    ) -> list[tuple[int, int]]:
+        """Fetch a range from one replica into `copied`. Returns the parts that it does not have."""
         missing = []
+        size = RESPONSE_BYTES // self._concurrency
         while self.has_asked_for_all:
+            began = trio.current_time()
             try:
-                pieces, log_start = await ask_range(self._requests, source, self._replica, place, next_offset)
+                pieces, log_start = await ask_range(
+                    self._requests, source, self._replica, place, next_offset, size
+                )
                 self._log_start = max(self._log_start, log_start)
                 for piece in pieces:
                     if piece.damaged:
                         missing.append((piece.first, piece.next_offset))
                         continue
                     batches = ReceivedBatches(piece.batches, piece.first) if piece.batches else None
-                    self.copied.append(ReplicaBatchRange(piece.first, piece.next_offset, batches))
+                    copied.append(ReplicaBatchRange(piece.first, piece.next_offset, batches))
                     self.sources[source] = None
                     self._size += len(piece.batches)
             except (RangeRequestRefusedError, ValueError) as error:
@@ -90,7 +120,14 @@ class HoleFetcher:
             place = pieces[-1].next_offset
             if place >= next_offset:
                 return missing
+            size = self._next_size(sum(len(piece.batches) for piece in pieces), trio.current_time() - began)
         return [*missing, (place, next_offset)]
+
+    def _next_size(self, received: int, seconds: float) -> int:
+        """Return how many bytes to ask for, after a response of `received` bytes that has taken `seconds`."""
+        wanted = int(received * RESPONSE_SECONDS / seconds) if seconds > _NEAR_SECONDS else 0
+        most = min(MAX_RESPONSE_BYTES, MAX_FETCHED_BYTES - self._size)
+        return max(min(wanted, most // self._concurrency), RESPONSE_BYTES // self._concurrency)
 
     def decided_start(self, holes: OffsetRanges) -> int:
         """Return the offset below which a hole at the log's start is due to retention or a purge, or 0."""

@@ -3,8 +3,8 @@
 Any replica with an open log answers, even if it is paused or out of sync. It supplies the messages that
 belong in the hole (`core/replication/verdict.py`), and reports which parts of the range it lacks.
 
-Responses are limited to about `RESPONSE_BYTES`. A much larger batch is split over several responses, and the
-batch's checksum verifies that the fragments were reassembled correctly.
+A response has about the size that its request names. A much larger batch is split over several responses, and
+the batch's checksum verifies that the fragments were reassembled correctly.
 """
 
 from __future__ import annotations
@@ -25,10 +25,15 @@ from liftbridge.log import LogError, RepairDataChunk, read_range
 from liftbridge.log.erasure import read_completed
 from liftbridge.proto import internal_pb2
 
-READ_RANGE = PeerRequest("replicas.read_range", internal_pb2.ReadRange, internal_pb2.RangeAnswer)
-READ_DEPARTING = PeerRequest("replicas.read_departing", internal_pb2.ReadRange, internal_pb2.RangeAnswer)
+READ_RANGE = PeerRequest(
+    "replicas.read_range", internal_pb2.ReadRange, internal_pb2.RangeAnswer, is_bulk=True
+)
+READ_DEPARTING = PeerRequest(
+    "replicas.read_departing", internal_pb2.ReadRange, internal_pb2.RangeAnswer, is_bulk=True
+)
 REQUEST_TIMEOUT = 10.0
-RESPONSE_BYTES = 2 << 20
+RESPONSE_BYTES = 2 << 20  # unless the request names a size, which releases before 0.9.0 ignore
+MAX_RESPONSE_BYTES = 16 << 20
 
 _Source = TypeVar("_Source", bound=RangeSource)
 
@@ -70,7 +75,8 @@ class LogRepairRequestHandler(Generic[_Source]):
             replacements = log.replacements
             if end <= question.first < question.next or end < question.first:
                 return self._lacking(replica, question)
-            read = partial(read_range, log, question.first, min(question.next, end), RESPONSE_BYTES)
+            max_bytes = min(question.max_bytes or RESPONSE_BYTES, MAX_RESPONSE_BYTES)
+            read = partial(read_range, log, question.first, min(question.next, end), max_bytes)
             pieces = await trio.to_thread.run_sync(read)
         except (OSError, LogError) as error:
             return internal_pb2.RangeAnswer(refusal=f"it cannot read the requested offsets: {error}")
@@ -79,7 +85,7 @@ class LogRepairRequestHandler(Generic[_Source]):
         for piece in pieces:
             if piece.damaged:
                 self._damaged(replica, piece.first)
-        answer = _encode(pieces, question.skip)
+        answer = _encode(pieces, question.skip, max(max_bytes, RESPONSE_BYTES))
         answer.log_start = log.start_offset
         return answer
 
@@ -90,7 +96,7 @@ class LogRepairRequestHandler(Generic[_Source]):
             return internal_pb2.RangeAnswer(
                 refusal="it does not know yet whether these offsets are committed"
             )
-        return _encode([RepairDataChunk(question.first, question.next, damaged=True)], 0)
+        return _encode([RepairDataChunk(question.first, question.next, damaged=True)], 0, RESPONSE_BYTES)
 
 
 async def _may_have_erased_messages(replica: RangeSource) -> bool:
@@ -110,12 +116,12 @@ def suppliable_end_for(replica: RangeSource, question: internal_pb2.ReadRange) -
     return suppliable_end(log, log.epoch_ends, replica.replica_log.high_watermark + 1, hole)
 
 
-def _encode(pieces: list[RepairDataChunk], skip: int) -> internal_pb2.RangeAnswer:
+def _encode(pieces: list[RepairDataChunk], skip: int, max_bytes: int) -> internal_pb2.RangeAnswer:
     answer = internal_pb2.RangeAnswer()
     first = pieces[0]
-    if len(first.batches) > 2 * RESPONSE_BYTES:
+    if len(first.batches) > max_bytes + RESPONSE_BYTES:
         answer.size = len(first.batches)
-        part = first.batches[skip : skip + RESPONSE_BYTES]
+        part = first.batches[skip : skip + max_bytes]
         answer.pieces.add(first=first.first, next=first.next_offset, batches=part)
         return answer
     for piece in pieces:
@@ -126,7 +132,12 @@ def _encode(pieces: list[RepairDataChunk], skip: int) -> internal_pb2.RangeAnswe
 
 
 async def ask_range(
-    requests: RequestRouter, broker: str, replica: RepairableReplica, first: int, next_offset: int
+    requests: RequestRouter,
+    broker: str,
+    replica: RepairableReplica,
+    first: int,
+    next_offset: int,
+    max_bytes: int = RESPONSE_BYTES,
 ) -> tuple[list[RepairDataChunk], int]:
     """Request the offsets from `first` up to `next_offset` from a broker. The result may be only a prefix.
 
@@ -141,6 +152,7 @@ async def ask_range(
         epochs=[{"epoch": epoch, "end": end} for epoch, end in log.epoch_ends if end >= first],
         same_epochs_only=not (is_unrecorded and replica.matches_leader),
         unclean_epoch=replica.metadata.unclean_epoch,
+        max_bytes=max_bytes,
     )
     kind = READ_RANGE if broker in replica.metadata.replicas else READ_DEPARTING
     return await _request_range(requests, broker, kind, question)
