@@ -99,9 +99,10 @@ class LiveTraffic:
 class Bulk:
     """Publishes numbered messages to a stream until `stop` is called. A fast subscriber gets them."""
 
-    def __init__(self, cluster, stream, rate=BULK_RATE, value_bytes=VALUE_BYTES, subject=None):
+    def __init__(self, cluster, stream, rate=BULK_RATE, value_bytes=VALUE_BYTES, subject=None, in_flight=250):
         self._cluster, self._stream, self._rate, self._value_bytes = cluster, stream, rate, value_bytes
         self._subject = subject or stream
+        self._in_flight = in_flight
         self.sent = 0
         self.received = []
         self._is_stopping = False
@@ -116,7 +117,9 @@ class Bulk:
     async def _publish(self):
         async with (
             self._cluster.client() as client,
-            client.publisher(self._stream, ack_policy=AckPolicy.ALL, max_in_flight=250) as publisher,
+            client.publisher(
+                self._stream, ack_policy=AckPolicy.ALL, max_in_flight=self._in_flight
+            ) as publisher,
         ):
             while not self._is_stopping:
                 for _ in range(5):
@@ -170,6 +173,33 @@ async def test_slow_subscriber_holds_back_only_its_stream(cluster, size, route):
         assert len(logs.received) * VALUE_BYTES > 5e6 * (SETTLING_SECONDS + MEASURED_SECONDS)
         await logs.finish()
     await check_status_clears(cluster)
+
+
+@scenario
+async def test_only_the_first_of_repeated_stalls_delays_the_others(cluster):
+    """NATS disconnects the subscriber before the queue of the first stall is gone, and it comes back."""
+    await form(cluster, 1, "logs")
+    live = LiveTraffic(cluster)
+
+    async def stall():
+        """Return how long a live message has waited."""
+        async with running(logs := Bulk(cluster, "logs", 50e6, in_flight=400)):
+            cluster.nats_cluster.freeze(cluster.nats)  # lets the queue grow as behind a very fast publisher
+            await trio.sleep(0.2)
+            cluster.nats_cluster.add_slow_subscriber("logs")
+            cluster.nats_cluster.repair(cluster.nats)
+            began = world.now()
+            await trio.sleep(0.7)
+            cluster.nats_cluster.remove_slow_subscribers()
+            await logs.finish()
+        return live.longest(began)
+
+    async with running(live):
+        assert await stall() > FIRST_SECONDS
+        assert await held_back() == set()
+        await trio.sleep(3)
+        assert await stall() < FIRST_SECONDS
+        assert await held_back() == {"logs"}
 
 
 @scenario

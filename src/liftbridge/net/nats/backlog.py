@@ -24,11 +24,13 @@ STALLED_RATE = 16e6
 UNSTALLED_RATE = 128e6
 
 TURN_SECONDS = 0.01
+UNSTALLED_TURN_SECONDS = 0.04
 MIN_TURN_BYTES = 56 << 10  # NATS reads this at once, and a smaller turn would take as long
 MAX_TURN_BYTES = 4 << 20
 # A stall can return at any moment, and would delay all streams for the whole of a large turn. This is the
-# rate in bytes per second from which the turns of a stream are sized after it was held back.
+# rate in bytes per second from which the turns of a suspected stream are sized.
 RELAPSE_RATE = 64e6
+SUSPECTED_SECONDS = 60.0
 
 HELD_BACK_TURNS = 8
 # NATS disconnects a slow subscriber, which usually reconnects and falls behind again. A stream remains held
@@ -77,6 +79,7 @@ class Backlog:
         in_flight: the bytes of the turns that NATS has not finished.
         used: the time that NATS has spent on stalled turns. The stream with the least is next.
         held_back_at, active_at: when it last had a stalled turn while held back, and any turn.
+        suspected_at: when it last was held back, or may have caused a long stall.
         refused: how often something did not fit.
     """
 
@@ -87,7 +90,7 @@ class Backlog:
         self.turn_size = MIN_TURN_BYTES
         self.in_flight = 0
         self.used = 0.0
-        self.held_back_at = self.active_at = -math.inf
+        self.held_back_at = self.active_at = self.suspected_at = -math.inf
         self.refused = 0
         self._waiting: deque[Waiting] = deque()
         self._stalls = 0  # each stalled turn adds one, and each other turn halves it
@@ -124,14 +127,15 @@ class Backlog:
             self.used += seconds
             self._stalls = min(self._stalls + 1, 2 * HELD_BACK_TURNS)
             if self._stalls >= HELD_BACK_TURNS:
-                self.held_back_at = now
+                self.held_back_at = self.suspected_at = now
         elif count:
             self._stalls //= 2
-        target = max(TURN_SECONDS, round_trip)
+        target = max(TURN_SECONDS if stalled else UNSTALLED_TURN_SECONDS, round_trip)
         if stalled or seconds > target:
             self.turn_size = int(size * target / seconds)
         elif self.size and 2 * size >= self.turn_size:
             self.turn_size *= 2
-        largest = MAX_TURN_BYTES if self.held_back_at == -math.inf else int(RELAPSE_RATE * target)
-        self.turn_size = max(min(self.turn_size, largest, MAX_TURN_BYTES), MIN_TURN_BYTES)
+        if now < self.suspected_at + SUSPECTED_SECONDS:
+            self.turn_size = min(self.turn_size, int(RELAPSE_RATE * max(TURN_SECONDS, round_trip)))
+        self.turn_size = max(min(self.turn_size, MAX_TURN_BYTES), MIN_TURN_BYTES)
         return stalled

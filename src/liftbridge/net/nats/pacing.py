@@ -12,7 +12,8 @@ at a time, and all others at once, so these wait for about one turn. This needs 
 Invariants:
 - Each kind of traffic of a stream keeps its order. Streams can overtake each other.
 - Nothing waits unless the pacer is active. When it stops, it sends everything.
-- A stream's backlog may be as large as what all of them together leave free of `MAX_WAITING`.
+- A stream's backlog may be as large as what all of them together leave free of `MAX_WAITING`, or of
+  `MAX_HELD_BACK` once it is held back.
 
 Tests: tests/virtual/test_virtual_slow_subscribers.py, tests/system/server/test_server_slow_subscribers.py.
 """
@@ -30,21 +31,31 @@ from typing import NamedTuple
 import trio
 
 from liftbridge.native._wire import NatsPacerBase
-from liftbridge.net.nats.backlog import MIN_TURN_BYTES, TURN_SECONDS, Backlog, Speed, Traffic, Waiting
+from liftbridge.net.nats.backlog import (
+    MIN_TURN_BYTES,
+    STALLED_RATE,
+    SUSPECTED_SECONDS,
+    TURN_SECONDS,
+    Backlog,
+    Speed,
+    Traffic,
+    Waiting,
+)
 from liftbridge.net.nats.link import LinkSet, NatsLink
 from liftbridge.net.nats.stalls import StallDetector
 from liftbridge.net.nats.subscriptions import PendingPing
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.util.wakeup import Wakeup
 
-MAX_WAITING = 32 << 20
+MAX_WAITING = 128 << 20  # a fast stream has much in flight, and a refusal would slow it down
+MAX_HELD_BACK = 32 << 20
 CONGESTED_BYTES = 8 << 20
 # With two turns in flight, one is on its way while NATS works on the other.
 MAX_TURNS = 2
-# Pacing ends this long after the last stalled turn that has left a backlog. If a stream was held back, it
-# lasts longer, because each beginning delays all streams by what is queued on the connection at that time.
+# Pacing ends this long after the last stalled turn that has left a backlog. It goes on while a stream is
+# suspected, because each beginning delays all streams by what is queued on the connection at that time.
 TRIAL_SECONDS = 1.0
-LINGER_SECONDS = 60.0
+LONG_STALL_SECONDS = 0.5
 
 
 class _Turn(NamedTuple):
@@ -101,7 +112,8 @@ class NatsPacer(NatsPacerBase):
     def admits(self, traffic: Traffic, stream: str) -> bool:
         """Return whether a stream may queue more, and count a refusal otherwise."""
         backlog = self._backlog(traffic, stream)
-        has_room = backlog.size < max(MAX_WAITING - self._size, MIN_TURN_BYTES)
+        limit = MAX_HELD_BACK if backlog.is_held_back(trio.current_time()) else MAX_WAITING
+        has_room = backlog.size < max(limit - self._size, MIN_TURN_BYTES)
         backlog.refused += not has_room
         return has_room
 
@@ -160,19 +172,31 @@ class NatsPacer(NatsPacerBase):
                     self.stop()
 
     async def _pace(self, link: NatsLink) -> None:
-        await link.ping().answered.wait()  # the first turns are behind everything that was queued
-        self._active_until = trio.current_time() + TRIAL_SECONDS
-        next_cleanup = trio.current_time() + LINGER_SECONDS
+        await self._drain(link)
+        next_cleanup = trio.current_time() + SUSPECTED_SECONDS
         while self.is_active and (now := trio.current_time()) < self._active_until:
             if now >= next_cleanup:
-                self._forget_idle(since=now - LINGER_SECONDS)
-                next_cleanup = now + LINGER_SECONDS
+                self._forget_idle(since=now - SUSPECTED_SECONDS)
+                next_cleanup = now + SUSPECTED_SECONDS
             with trio.move_on_at(self._active_until):
                 await (self._turns[0].after.answered.wait() if self._turns else self._has_turns.wait())
             while self._turns and self._turns[0].after.answered.is_set():
                 self._end_turn(self._turns.popleft())
             with self._read_cycle:
                 self._begin_turns()
+
+    async def _drain(self, link: NatsLink) -> None:
+        """Wait until NATS has read what was queued before the first turns, and decide how long to go on."""
+        began = trio.current_time()
+        queued = self._detector.queued_bytes()
+        await link.ping().answered.wait()
+        now = trio.current_time()
+        self._active_until = now + TRIAL_SECONDS
+        if now - began >= max(LONG_STALL_SECONDS, queued / STALLED_RATE):
+            # NATS may have disconnected the subscriber by now, so that no turn will show whose it was.
+            self._active_until = now + SUSPECTED_SECONDS
+            for backlog in self._ready:
+                backlog.suspected_at = now
 
     def _forget_idle(self, *, since: float) -> None:
         self._backlogs = {
@@ -269,7 +293,7 @@ class NatsPacer(NatsPacerBase):
         if not backlog.record_turn(turn.size, turn.messages, seconds, round_trip=link.round_trip, now=now):
             return
         if backlog.is_held_back(now):
-            self._active_until = now + LINGER_SECONDS
+            self._active_until = now + SUSPECTED_SECONDS
             if not was_held_back:
                 text = "NATS takes the %s of stream %r slowly, probably because a subscriber is behind"
                 self._log.warning(text, backlog.traffic.value, backlog.stream)

@@ -17,11 +17,11 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from liftbridge.net.nats.backlog import STALLED_RATE
+from liftbridge.net.nats.backlog import STALLED_RATE, UNSTALLED_RATE
 from liftbridge.net.nats.subscriptions import PendingPing
 from liftbridge.util.wakeup import Wakeup
 
-MAX_QUEUE_SECONDS = 0.1
+MAX_QUEUE_SECONDS = 0.1  # beyond the time that a NATS server needs which is only busy
 
 
 class StallDetector:
@@ -40,12 +40,17 @@ class StallDetector:
         while self._marks and self._marks[0][0].answered.is_set():
             self._marks.popleft()
 
+    def queued_bytes(self) -> int:
+        """Return about how much NATS has yet to read."""
+        self._forget_answered()
+        return sum(size for _, size in self._marks)
+
     def _oldest(self) -> tuple[PendingPing, float]:
         ping, size = self._marks[0]
         return ping, size / STALLED_RATE
 
     def _newest(self) -> tuple[PendingPing, float]:
-        return self._marks[-1][0], MAX_QUEUE_SECONDS
+        return self._marks[-1][0], MAX_QUEUE_SECONDS + self.queued_bytes() / UNSTALLED_RATE
 
     async def wait_stalled(self, responds: Callable[[], Awaitable[bool]]) -> None:
         """Return when the connection is stalled. `responds` waits for a PONG on another one."""
