@@ -290,7 +290,7 @@ class MirrorMessageCopier:
             if arrived:
                 await self._take(reading, arrived)
                 heard = trio.current_time()
-            while poller.latest is not applied:
+            if poller.latest is not applied:
                 applied = poller.latest
                 await self._apply_source_metadata(reading.source, applied)
                 if trio.current_time() >= heard + IDLE_TIMEOUT and await self._is_stalled(reading, call):
