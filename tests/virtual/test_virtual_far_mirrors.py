@@ -15,6 +15,7 @@ from virtual_cluster.steps import STREAM
 from virtual_cluster.world import world
 
 from liftbridge.admin.health import problems_of
+from liftbridge.broker.mirrors.target import MAX_UNCOMMITTED_BYTES, OWN_UNCOMMITTED_BYTES
 from liftbridge.client import AckPolicy, RoundRobin
 
 MB = 10**6
@@ -98,6 +99,18 @@ async def test_source_without_batches_or_compression_is_copied(cluster):
     assert await all_values("m1") == values
 
 
+@scenario
+async def test_append_that_spans_several_batches_is_stored_whole(cluster):
+    target = await form_pair(cluster)
+    async with cluster.client() as there, target.client() as here:
+        await there.create_stream(STREAM, partitions=64, keyed=True)  # so many that their batches are small
+        await there.append(STREAM, b"key", values := [world.choices.randbytes(50_000) for _ in range(10)])
+        separate(cluster, target, 0.08, MB / 2)
+        await mirror()
+        assert await poll(copied) == len(values)
+        assert [each.value for each in await here.history(STREAM, b"key")] == values
+
+
 @pytest.mark.parametrize("replicas", ["1", "3"])
 @scenario
 async def test_one_partition_fills_a_distant_link_although_syncs_take_time(cluster, replicas):
@@ -120,18 +133,20 @@ async def test_one_partition_fills_a_distant_link_although_syncs_take_time(clust
 
 @scenario
 async def test_partitions_that_cannot_commit_stop_reading(cluster):
-    partitions = 16
     target = await form_pair(cluster)
-    await create("s1", partitions=partitions)
+    await create("s1", partitions=12)
     await mirror()
     await poll(state_time)
-    separate(cluster, target, 0.03)
     target.disks["m1"].slow_down(4)
     async with cluster.client() as client:
         await fill(client, 80 * MB)
     await trio.sleep(2)
-    # What may be uncommitted, and what the windows have grown to.
-    assert cluster.network.carried["s1", "m1"] < 70 * MB
+    (found,) = (await describe()).streams
+    world.log(f"the mirror uses {sum(found.bytes)} bytes")
+    assert await copied() == 0
+    assert MAX_UNCOMMITTED_BYTES <= sum(found.bytes) < MAX_UNCOMMITTED_BYTES + 12 * 2 * OWN_UNCOMMITTED_BYTES
+    target.disks["m1"].repair()
+    await poll_for(80 * MB // 50_000, copied)
 
 
 @scenario
@@ -141,14 +156,14 @@ async def test_large_state_is_copied_beside_a_backlog(cluster):
     await send_all("s1", [b"read"])
     await create("s1", "archive", partitions=40)
     async with cluster.client() as client:
-        await fill(client, 12 * MB, stream="archive")
-        for number in range(500):
+        await fill(client, 16 * MB, stream="archive")
+        for number in range(1500):
             await client.set_cursor(f"{number:0200}", STREAM, 0, 0)
     separate(cluster, target, 0.08, MB / 2)
     await mirror("archive")
     await trio.sleep(5)
     await mirror()
-    await poll(state_time, seconds=8)
+    await poll(state_time, seconds=12)
 
 
 @scenario
