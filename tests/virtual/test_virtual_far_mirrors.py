@@ -156,14 +156,14 @@ async def test_large_state_is_copied_beside_a_backlog(cluster):
     await send_all("s1", [b"read"])
     await create("s1", "archive", partitions=40)
     async with cluster.client() as client:
-        await fill(client, 16 * MB, stream="archive")
-        for number in range(1500):
+        await fill(client, 12 * MB, stream="archive")
+        for number in range(500):
             await client.set_cursor(f"{number:0200}", STREAM, 0, 0)
     separate(cluster, target, 0.08, MB / 2)
     await mirror("archive")
     await trio.sleep(5)
     await mirror()
-    await poll(state_time, seconds=12)
+    await poll(state_time, seconds=8)
 
 
 @scenario

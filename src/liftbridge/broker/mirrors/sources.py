@@ -2,8 +2,8 @@
 
 The sources file is reread when it changes, so new sources, addresses and credentials need no restart.
 
-Subscriptions and the polls that belong to them have connections of their own. An export that took turns with
-the backlogs of all partitions would get too little of a narrow link, and time out.
+Subscriptions and the polls that belong to them have connections of their own. Sources before release 0.9.0
+let an export take turns with the backlogs of all partitions, so it would time out on a narrow link.
 
 Invariants:
 - A server connects only to the addresses in that file, and to those that the servers there advertise.
