@@ -19,7 +19,7 @@ from virtual_cluster.steps import until, wait_healthy, within
 from virtual_cluster.world import world
 
 from liftbridge.backup.export import StreamExporter
-from liftbridge.client import AckPolicy, Move
+from liftbridge.client import AckPolicy, Move, by_key
 
 LIVE, BULK = "live", "bulk"
 LIVE_INTERVAL = 0.1
@@ -151,7 +151,7 @@ class Trial:
     async def _fill(self, client):
         """Publish more than the link carries during the trial. The values cannot be compressed."""
         total = self.rate * (self.settling_seconds + MEASURED_SECONDS + 1)
-        async with client.publisher(BULK, ack_policy=AckPolicy.ALL) as publisher:
+        async with client.publisher(BULK, ack_policy=AckPolicy.ALL, partitioner=by_key) as publisher:
             for number in range(int(total / self.value_bytes)):
                 await publisher.send(world.choices.randbytes(self.value_bytes), key=b"%d" % number)
 
