@@ -1,6 +1,6 @@
 """Readers far from their server fill the link, delay nothing else on it, and hold a bounded amount."""
 
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 import trio
@@ -8,7 +8,7 @@ from virtual_cluster.calls import create, described
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet
 from virtual_cluster.steps import STREAM, until
-from virtual_cluster.world import world
+from virtual_cluster.world import CURRENT, Process, world
 
 MIB = 1 << 20
 VALUE = bytes(16 * 1024)
@@ -39,6 +39,18 @@ async def reading(client, kind):
         reader = client.subscribe(STREAM, start="earliest", all_partitions=kind == "all_partitions")
     async with reader as messages:
         yield aiter(messages)
+
+
+@asynccontextmanager
+async def near_client(cluster):
+    """Connect a client in a process that is not behind the link."""
+    async with AsyncExitStack() as stack:
+        token = CURRENT.set(Process("near"))
+        try:
+            client = await stack.enter_async_context(cluster.client())
+        finally:
+            CURRENT.reset(token)
+        yield client
 
 
 async def read(messages, size):
@@ -111,9 +123,10 @@ async def test_live_messages_overtake_backlogs_on_their_connection(cluster, wind
     cluster.network.link("client", ["s1"], round_trip, rate)
     value = bytes(int(value_bytes))
     # The sockets of the virtual network have a fixed buffer of about 256 KiB.
-    limit = 0.1 + 5 * round_trip + 2 * len(value) / rate + (MIB / 2 / rate if window == "unlimited" else 0)
+    limit = 0.1 + 5 * round_trip + len(value) / rate + (MIB / 2 / rate if window == "unlimited" else 0)
     async with (
         cluster.client(**{"stream_window": 1 << 30} if window == "unlimited" else {}) as client,
+        near_client(cluster) as publisher,
         client.subscribe(LIVE) as live,
         reading(client, "all_partitions") as messages,
         trio.open_nursery() as tasks,
@@ -127,7 +140,7 @@ async def test_live_messages_overtake_backlogs_on_their_connection(cluster, wind
         tasks.start_soon(read_more)
         for _ in range(4):
             began = trio.current_time()
-            await client.publish(LIVE, value)
+            await publisher.publish(LIVE, value)
             await anext(live)
             world.log(f"a live message takes {trio.current_time() - began:.3f} s")
             assert trio.current_time() - began < limit
