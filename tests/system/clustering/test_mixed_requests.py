@@ -3,6 +3,7 @@
 Every command is sent to a server of one version while a server of the other version leads the partitions.
 """
 
+import os
 from datetime import datetime, timezone
 from types import SimpleNamespace
 
@@ -33,7 +34,7 @@ def servers(request, tmp_path_factory):
     """The first server runs the release and is the controller."""
     directory = tmp_path_factory.mktemp("mixed")
     files = Files(directory / "files")
-    resources = ("*", "__cursors", *NAMES, *(f"{name}.dead" for name in NAMES))
+    resources = ("*", "__cursors", *NAMES, *(f"{name}.{end}" for name in NAMES for end in ("dead", "large")))
     token = files.add_token("admin")
     files.write_policy(*(f"p, admin, {name}, {action}" for name in resources for action in ACTIONS))
     config = files.config(
@@ -105,3 +106,16 @@ def test_refusal_of_the_released_controller_has_its_reason(servers, entry):
         with pytest.raises(RpcError) as refused:
             client.cluster.drain("nobody")
         assert refused.value.reason == Reason.SERVER_NOT_FOUND
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_many_windows_of_large_messages_reach_a_follower_of_the_other_version(servers, name):
+    leader = servers[0] if name == "old-leads" else servers[1]
+    name = f"{name}.large"
+    with servers.client(leader) as client:
+        client.create_stream(name, replication_factor=3)
+        until(lambda: len(client.stream(name).partitions[0].isr) == 3)
+        client.cluster.elect(name, leader=leader.server_id)
+        for _ in range(24):
+            ack = client.publish(name, os.urandom(900_000), ack_policy=AckPolicy.ALL)
+        assert [each.state for each in client.cluster.explain(name, ack.offset).replicas] == ["stored"] * 3
