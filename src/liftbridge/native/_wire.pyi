@@ -729,6 +729,7 @@ class LinkPacerBase:
     bytes_until_probe: int
     part_bytes: int
     has_waiters: bool
+    is_narrow: bool
     @abstractmethod
     def hold(self, lane: PublishLane, size: int) -> None: ...
     @abstractmethod

@@ -58,6 +58,11 @@ class SendWindow:
     def awaits_answer(self) -> bool:
         return bool(self._unanswered)
 
+    @property
+    def max_rate(self) -> float:
+        """The bytes per second for which the window is sized."""
+        return self._window.size / self._window.horizon
+
     def on_sent(self, size: int) -> None:
         self.room -= size
         self.bytes_until_probe -= size

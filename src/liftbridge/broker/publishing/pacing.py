@@ -5,7 +5,7 @@ answers limit the unconfirmed bytes (`protocol/send_window.py`). Results could n
 wait for commits, and a partition that cannot commit would close the link for all others.
 
 When the window is full, parts stay in their lanes, which take turns, small parts first. A lane that waits
-admits only quiet calls (`native/wire/shares.pxi`), so a backlog stays with the client that causes it.
+for a narrow link admits only quiet calls (`native/wire/shares.pxi`), so a backlog stays with its client.
 
 Invariants:
 - Probes are sent only once `FeatureLevel.PACED_PUBLISHES` is in effect.
@@ -29,6 +29,9 @@ PROBE_FRAME = b"\xfe"
 """The probe and its answer. Any frame of parts or results is longer."""
 
 _MIN_PART_BYTES = 16 << 10  # smaller parts would cost both servers more work, and compress worse
+# From this rate on, a lane's own window keeps its backlog to a quarter of a second. Such a link is usually
+# full because its leader is busy, and stopping calls for that would only cost processor time.
+_FAST_BYTES_PER_SECOND = 16 << 20
 
 
 class LinkPacer(LinkPacerBase):
@@ -82,3 +85,4 @@ class LinkPacer(LinkPacerBase):
         self.room = window.room
         self.bytes_until_probe = window.bytes_until_probe
         self.part_bytes = max(window.spacing, _MIN_PART_BYTES)
+        self.is_narrow = window.max_rate < _FAST_BYTES_PER_SECOND

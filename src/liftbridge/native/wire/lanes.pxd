@@ -26,7 +26,7 @@ cdef class LaneSupervisorBase:
 
 cdef class LinkPacerBase:
     cdef public int64_t room, bytes_until_probe, part_bytes
-    cdef public bint has_waiters
+    cdef public bint has_waiters, is_narrow
     cdef int64_t admitted  # the bytes that a call has added to parts that it is still filling
 
     cpdef hold(self, PublishLane lane, int64_t size)

@@ -59,6 +59,7 @@ cdef class LinkPacerBase:
         room, bytes_until_probe: as in `SendWindow`.
         part_bytes: the size at which a part is full, because no other lane can send in the middle of one.
         has_waiters: whether lanes wait for their turn.
+        is_narrow: whether a lane that waits admits only quiet calls.
     """
 
     cpdef hold(self, PublishLane lane, int64_t size):
@@ -308,6 +309,7 @@ cdef class PublishLane:
         self.hold_shares(self.is_held)
 
     cdef int hold_shares(self, bint is_held) except -1:
+        is_held = is_held and self.pacer.is_narrow
         self.table.shares.set_held(self.share, is_held)
         return self.table.shares.set_held(self.commit_share, is_held)
 

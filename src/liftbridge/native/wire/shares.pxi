@@ -3,8 +3,8 @@
 # A lane's share has three limits:
 # - Its window is what its leader acks within TARGET_DELAY at the current rate, so under overload a message waits about
 #   that long. A lane that gets no answers has no rate, and is limited only by memory.
-# - It has no room while its lane waits for the link to the leader. What it admitted then would only wait in the lane,
-#   ahead of the messages of quiet calls.
+# - It has no room while its lane waits for a narrow link to the leader. What it admitted then would only wait in the
+#   lane, ahead of the messages of quiet calls.
 # - It may hold as much memory as all lanes together leave free. However many lanes fail, some is left for the others.
 #
 # Further requests stay unread, and flow control slows their clients down. broker/publishing/admission.py lets the
