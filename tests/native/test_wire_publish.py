@@ -551,6 +551,19 @@ def test_only_messages_above_a_new_limit_are_refused(owner):
     assert failures(other) == [("", "OUTCOME_UNKNOWN")]
 
 
+def test_message_that_may_have_overtaken_an_oversized_one_has_an_unknown_outcome(owner):
+    owner.table.put(StreamRoute(b"logs", b"shop.logs", 1, False))
+    call = owner.open()
+    send(owner, call, ("logs", 0, 5000), ("orders", 0, 1), ("logs", 0, 1))
+    owner.router.refuse_larger(4000, "too large", "again")
+    owner.router.lose("lost")
+    assert sorted(failures(call)) == [
+        ("0", "MESSAGE_TOO_LARGE"),
+        ("1", "OUTCOME_UNKNOWN"),
+        ("2", "PUBLISH_AGAIN"),
+    ]
+
+
 def test_refusal_without_ack_does_not_answer_another_message(owner):
     call = owner.open()
     for policy in ("NONE", "LEADER"):

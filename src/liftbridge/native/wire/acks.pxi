@@ -137,15 +137,20 @@ cdef class AckRouter(LocalAckSink):
     def refuse_larger(self, size_t limit, str cause, str behind) -> None:
         """Fail the unacked messages larger than `limit`, after NATS closed the connection over an oversized one.
 
-        If there is exactly one such message, the later messages of its call fail with the cause `behind`. If there are
-        several, NATS may have accepted some of them, so their outcome is unknown.
+        If there is exactly one such message, the later messages of its call and stream fail with the cause `behind`.
+        Those of other streams may have overtaken it (net/nats/pacing.py). If there are several such messages, NATS may
+        have accepted some of them, so their outcome is unknown.
         """
         larger = self.in_nats(limit)
         if len(larger) != 1:
             fail_messages(larger, "OUTCOME_UNKNOWN", with_advice("OUTCOME_UNKNOWN", cause))
             return
         responses, number = larger[0]
-        later = [unacked for unacked in self.in_nats() if unacked[0] is responses and unacked[1] > number]
+        stream = route_of_unacked(responses, number).name
+        later = [
+            (owner, other) for owner, other in self.in_nats()
+            if owner is responses and other > number and route_of_unacked(owner, other).name == stream
+        ]
         fail_messages(larger, "MESSAGE_TOO_LARGE", cause)
         fail_messages(later, "PUBLISH_AGAIN", with_advice("PUBLISH_AGAIN", behind))
 
@@ -156,7 +161,7 @@ cdef class AckRouter(LocalAckSink):
         cdef StreamRoute route
         cdef dict by_route = {}
         for responses, number in self.in_nats(0, subject):
-            route = (<Part> responses.unacked.find(number).part).lane.route
+            route = route_of_unacked(responses, number)
             (<list> by_route.setdefault(route, [])).append((responses, number))
         for route, messages in by_route.items():
             # With `nats-plain`, NATS may have refused only the plain copy, so the message may be stored.
@@ -237,3 +242,7 @@ cdef uint64_t cut_number(const uint8_t* p, size_t* length, uint8_t separator) no
         return NO_NUMBER
     length[0] = start - 1
     return number
+
+
+cdef StreamRoute route_of_unacked(CallResponses responses, uint64_t number):
+    return (<Part> responses.unacked.find(number).part).lane.route
