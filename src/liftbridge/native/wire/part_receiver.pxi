@@ -289,6 +289,9 @@ cdef class WaitingPart:
         cdef size_t size = copies.data.length
         cdef uint64_t total = copies.total
         cdef bint is_wanted = part.results is not None and copier.route.is_copied  # a failed part is resent
+        if is_wanted and self.position.index == 0 and not self.appender.has_other_recorders:
+            # New parts cannot be held while others wait. Without this, a busy stream would copy for nobody.
+            is_wanted = not copier.hold(&part.header, part.body, part.body)
         if is_wanted:
             copier.send_held()
             copier.queue_from(&part.header, part.body, part, &self.position, limit)
