@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from virtual_cluster import servers
-from virtual_cluster.calls import create, described, rpc, send, status
+from virtual_cluster import raw_rpc, servers
+from virtual_cluster.calls import all_values, create, described, rpc, send, status, subscription
 from virtual_cluster.nats_client import nats_subscriber
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import until, wait_healthy, within
@@ -26,11 +26,12 @@ LIVE_SECONDS, FIRST_SECONDS = 0.06, 0.4
 SETTLING_SECONDS, MEASURED_SECONDS = 1.0, 1.0
 
 
-async def form(cluster, size, *streams, **settings):
+async def form(cluster, size, *streams, has_cursors=False, **settings):
     """Form a cluster in which s1 leads `streams` with these settings, and the stream `live`."""
     if size > 1:
         cluster.nats_cluster.grow()
-    await servers.form_quiet(cluster, {"streams.sync.policy": "never"}, size=size)
+    options = {"streams.sync.policy": "never", "cursors.stream.partitions": int(has_cursors)}
+    await servers.form_quiet(cluster, options, size=size)
     for stream in ("live", *streams):
         await create("s1", stream, **({} if stream == "live" else settings))
         if size > 1:
@@ -76,11 +77,14 @@ class LiveTraffic:
                 await copies.receive()
 
             while True:
-                for publish in (through_grpc, to_subject, on_nats):
-                    self._periods.append(period := [world.now(), math.inf])
-                    await publish()
-                    period[1] = world.now()
-                    await trio.sleep(world.choices.uniform(0, 0.03))
+                await self._time(through_grpc, to_subject, on_nats)
+
+    async def _time(self, *steps):
+        for step in steps:
+            self._periods.append(period := [world.now(), math.inf])
+            await step()
+            period[1] = world.now()
+            await trio.sleep(world.choices.uniform(0, 0.03))
 
     def longest(self, since):
         return max(min(end, world.now()) - max(start, since) for start, end in self._periods if end > since)
@@ -94,6 +98,28 @@ class LiveTraffic:
         first, later = self.longest(began), self.longest(settled)
         world.log(report := f"live messages take {first:.3f} s at first, and {later:.3f} s later")
         assert first < FIRST_SECONDS and later < LIVE_SECONDS, report
+
+
+class LiveConsumers(LiveTraffic):
+    """Times a cursor in the stream `logs`, and the jobs of a queue on the stream `live`."""
+
+    async def run(self):
+        async with self._cluster.client() as client, client.queue("live", group="workers") as jobs:
+
+            async def set_cursor():
+                await rpc("s1", "SetCursor", stream="logs", cursorId="reader", offset=offset)
+                assert (await rpc("s1", "FetchCursor", stream="logs", cursorId="reader")).offset == offset
+
+            async def finish_job():
+                await send("s1", b"job", "live")
+                job = await anext(jobs)
+                assert job.offset == offset
+                await job.done()
+
+            offset = 0
+            while True:
+                await self._time(set_cursor, finish_job)
+                offset += 1
 
 
 class Bulk:
@@ -128,8 +154,11 @@ class Bulk:
                 await trio.sleep(5 * self._value_bytes / self._rate)
         self._stopped.set()
 
-    async def stop_publishing(self):
+    def begin_stopping(self):
         self._is_stopping = True
+
+    async def stop_publishing(self):
+        self.begin_stopping()
         with within(30, f"all messages of {self._stream} are acked"):
             await self._stopped.wait()
 
@@ -176,6 +205,16 @@ async def test_slow_subscriber_holds_back_only_its_stream(cluster, size, route):
 
 
 @scenario
+async def test_slow_subscriber_does_not_hold_back_cursors_and_queues(cluster):
+    await form(cluster, 1, "logs", has_cursors=True)
+    live, logs = LiveConsumers(cluster), Bulk(cluster, "logs")
+    async with running(live, logs):
+        cluster.nats_cluster.add_slow_subscriber("logs")
+        await live.check()
+        assert await held_back() == {"logs"}
+
+
+@scenario
 async def test_only_the_first_of_repeated_stalls_delays_the_others(cluster):
     """NATS disconnects the subscriber before the queue of the first stall is gone, and it comes back."""
     await form(cluster, 1, "logs")
@@ -216,6 +255,60 @@ async def test_busy_stream_with_a_fast_subscriber_keeps_its_rate(cluster):
         assert await held_back() == {"logs"}
         await video.finish()
         await logs.finish()
+
+
+@scenario
+async def test_busy_stream_without_subscribers_is_not_limited_by_nats(cluster):
+    """Its first parts wait for their turns, because no trace has shown yet that nobody listens."""
+    await form(cluster, 1, "logs", "video")
+    cluster.network.link("s1", [cluster.nats], 0.001, 10e6)
+    video = Bulk(cluster, "video", 20e6, subject="nothing")
+    async with running(Bulk(cluster, "logs")):
+        cluster.nats_cluster.add_slow_subscriber("logs")
+        await trio.sleep(SETTLING_SECONDS)
+        async with running(video):
+            await trio.sleep(0.5)
+            before = video.sent
+            await trio.sleep(0.3)
+            assert (video.sent - before) * VALUE_BYTES > 0.9 * 20e6 * 0.3
+            await video.stop_publishing()
+    assert [int(value[:8]) for value in await all_values("s1", "video")] == list(range(video.sent))
+
+
+@scenario
+async def test_unacked_messages_to_different_subjects_keep_their_order_in_a_stream(cluster):
+    await form(cluster, 1)
+    for name, subject in ("a", "logs.a"), ("b", "logs.b"), ("both", "logs.*"), ("video", "video"):
+        await create("s1", name, subject=subject)
+    async with running(Bulk(cluster, "video")):
+        cluster.nats_cluster.add_slow_subscriber("video")
+        cluster.nats_cluster.add_slow_subscriber("logs.a")
+        await trio.sleep(SETTLING_SECONDS)
+        for number in range(40):
+            subject, value = "logs." + "ab"[number % 2], b"%d" % number
+            await raw_rpc.call("s1", "PublishToSubject", subject=subject, value=value)
+        await trio.sleep(0.2)
+    assert list(map(int, await all_values("s1", "both"))) == list(range(40))
+
+
+@pytest.mark.parametrize("request_kind", ["subscribe", "pause"])
+@scenario
+async def test_request_does_not_overtake_messages_that_wait_for_their_turn(cluster, request_kind):
+    await form(cluster, 1, "logs")
+    async with running(logs := Bulk(cluster, "logs")):
+        cluster.nats_cluster.add_slow_subscriber("logs")
+        await trio.sleep(SETTLING_SECONDS)
+        logs.begin_stopping()
+        await trio.sleep(0.1)
+        assert (await described("s1", "logs")).newestOffset < logs.sent - 50
+        if request_kind == "subscribe":
+            last = logs.sent - 1  # an offset beyond the end would start at the end
+            async with subscription("s1", "logs", startPosition="OFFSET", startOffset=last) as call:
+                assert (await call.receive()).offset == last
+        else:
+            await rpc("s1", "PauseStream", name="logs")
+        await logs.finish()
+        assert (await described("s1", "logs")).paused == (request_kind == "pause")
 
 
 @scenario

@@ -25,7 +25,7 @@ from __future__ import annotations
 import contextlib
 import uuid
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from functools import partial
 
 import trio
@@ -56,6 +56,7 @@ from liftbridge.core.metadata.operation_format import decode_key
 from liftbridge.core.metadata.operations import DeleteStreamOperation, Operation
 from liftbridge.core.metadata.replicas import ClusterOperationResult
 from liftbridge.core.metadata.state import Outcome
+from liftbridge.net.nats.backlog import Traffic
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import internal_pb2
 
@@ -437,18 +438,19 @@ class ReplicaManager:
     async def _pause(self, partitions: list[PartitionReplica]) -> None:
         """Stop paused partitions once the messages published before the pause have arrived. Later publishers
         are already blocked."""
-        await self.wait_received()
+        await self.wait_received({partition.stream.name for partition in partitions})
         async for partition in in_slices(partitions):
             partition.stop()
 
-    async def wait_received(self) -> None:
-        """Wait until partitions have received everything that clients of this server have published before
-        this call. Without NATS, or after a time limit, messages may be missing.
+    async def wait_received(self, streams: Container[str]) -> None:
+        """Wait until these streams have received everything that clients of this server have published
+        before this call. Without NATS, or after a time limit, messages may be missing.
 
         First NATS has to get the messages. Then the ingest connection is flushed. NATS keeps the order, so
         the messages arrive before the answer to the flush.
         """
         with trio.move_on_after(DRAIN_TIMEOUT):
+            await self._publisher.connection.pacer.wait_written(Traffic.COPIES, streams)
             with contextlib.suppress(NatsUnavailableError):
                 await self._publisher.published()
             with contextlib.suppress(NatsUnavailableError):

@@ -32,6 +32,7 @@ from liftbridge.native._wire import (
     PublishCallKind,
     QuotaExceeded,
 )
+from liftbridge.net.nats.backlog import Traffic
 from liftbridge.net.nats.subscriber import NatsPermissionError
 from liftbridge.net.rpc import CallContext, EncodedGrpcMessages, RpcFailedError, RpcRequest, rpc_error
 from liftbridge.proto import api_pb2
@@ -139,6 +140,7 @@ class UnaryPublishHandler:
         """
         pipeline = call.pipeline
         pipeline.silent = not request.context.has_deadline and pipeline.kind is _UNARY
+        paced_as = ""
         if subject:
             paths = self._publisher.paths
             paced_as = next(iter(paths.recorders(subject)), "")
@@ -156,6 +158,9 @@ class UnaryPublishHandler:
                 self._publisher.paths.mark_in_nats(subject)
                 if pipeline.published:
                     self._count_for_recorders(request.context, subject, message.ByteSize())
+                    # The client's next message may take the turn of another stream, and still be recorded
+                    # by one that records this message.
+                    await self._publisher.connection.pacer.wait_written(Traffic.MESSAGES, [paced_as])
             await call.wait_answered()
         if call.responses.failed:
             raise self.status_of(pipeline, call.responses.take_answers(), message.stream)

@@ -182,7 +182,7 @@ class SubscriptionHandler:
         ):
             # The client may have published without waiting for acks. Let those messages arrive before
             # checking the offset.
-            await self._replicas.wait_received()
+            await self._replicas.wait_received([message.stream])
         await confirm_leader(partition, established=message.reverse)
 
     def _check_reader(

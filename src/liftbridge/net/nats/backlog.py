@@ -101,6 +101,11 @@ class Backlog:
             return Speed.SLOW
         return Speed.FAST if self.turn_size > MIN_TURN_BYTES else Speed.UNKNOWN
 
+    @property
+    def newest(self) -> Waiting:
+        """The last of what is waiting. The backlog must not be empty."""
+        return self._waiting[-1]
+
     def is_held_back(self, now: float) -> bool:
         return now < self.held_back_at + HELD_BACK_SECONDS
 

@@ -274,7 +274,7 @@ class NatsConnection:
             self.links.current.close()
 
     async def flush(self) -> None:
-        """Wait until the server has processed everything sent so far.
+        """Wait until the server has processed everything sent so far, but not what still waits in `pacer`.
 
         Raises NatsUnavailableError if the connection is lost, or if the server is silent for 10 s.
         """

@@ -11,6 +11,8 @@ at a time, and all others at once, so these wait for about one turn. This needs 
 
 Invariants:
 - Each kind of traffic of a stream keeps its order. Streams can overtake each other.
+- A PING overtakes whatever is waiting. To prove that NATS has a publish, it must follow `send_waiting` or
+  `wait_written`.
 - Nothing waits unless the pacer is active. When it stops, it sends everything.
 - A stream's backlog may be as large as what all of them together leave free of `MAX_WAITING`, or of
   `MAX_HELD_BACK` once it is held back.
@@ -24,7 +26,7 @@ import logging
 import math
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -125,6 +127,13 @@ class NatsPacer(NatsPacerBase):
     async def wait_backlog_sent(self, traffic: Traffic, stream: str) -> None:
         while self.has_backlog(traffic, stream):
             await self._has_sent.wait()
+
+    async def wait_written(self, traffic: Traffic, streams: Container[str]) -> None:
+        """Wait until what these streams have waiting now is on the connection, and cannot be overtaken."""
+        newest = [each.newest for each in self._ready if each.traffic is traffic and each.stream in streams]
+        for waiting in newest:
+            while not waiting.is_finished:
+                await self._has_sent.wait()
 
     @property
     def is_congested(self) -> bool:

@@ -101,8 +101,10 @@ class NatsPublisher:
             return call.feed(frames)
 
     async def published(self) -> None:
-        """Wait until NATS has all messages that this server has published so far.
-        Raises NatsUnavailableError."""
+        """Wait until NATS has all messages that this server has published through it so far.
+
+        This does not cover the copies of parts that still wait for their turn. Raises NatsUnavailableError.
+        """
         self.connection.pacer.send_waiting(Traffic.MESSAGES)  # their calls keep these to about a turn
         await self.connection.flush()
 
