@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 import trio
 from batch_calls import results
 from virtual_cluster import servers
-from virtual_cluster.calls import all_values, create, described
+from virtual_cluster.calls import all_values, create, described, reassign, rpc, wait_moved
 from virtual_cluster.faults import FAULTS, let_time_pass
 from virtual_cluster.nats import ROUTE_LATENCIES
 from virtual_cluster.nats_client import nats_subscriber
@@ -22,7 +22,7 @@ from liftbridge.proto import api_pb2
 
 SIZE = 150  # of a batch; three in a second make the subject busy
 CRASHES = ("kill", "power-loss")
-ORDERLY = ("none", "none", "transfer", "stop", *CRASHES)
+ORDERLY = ("none", "none", "transfer", "stop", "slow-subscriber", *CRASHES)
 # A leader that is cut off sends its unconfirmed copies later, after those of its successor.
 DISORDERLY = ("pause", "cut-from-servers", "full-disk", "nats-refused", "nats-silent", "nats-forgotten")
 NATS_FAULTS = ("nats-server-frozen", "nats-server-killed", "nats-machine-dies")
@@ -92,6 +92,20 @@ async def listening(cluster):
         tasks.cancel_scope.cancel()
 
 
+async def stall(cluster, server):
+    """Let a slow subscriber of all streams stall a server, which usually paces its streams for a minute."""
+    await create("s1", "flood")
+    await reassign("s1", [server], "flood")
+    await wait_moved("s1")
+    cluster.nats_cluster.add_slow_subscriber("*")
+    async with cluster.client() as client, client.publisher("flood") as publisher:
+        for _ in range(500):
+            await publisher.send(bytes(10_000))
+    await let_time_pass()
+    cluster.nats_cluster.remove_slow_subscribers()
+    await rpc("s1", "DeleteStream", name="flood")
+
+
 async def cause(cluster, fault):
     """Cause a fault, mostly of the leader, and end it. Return when it began."""
     victim = (await described("s1")).leader
@@ -102,6 +116,8 @@ async def cause(cluster, fault):
     if fault == "transfer":
         async with cluster.client() as client:
             await elect(client, victim)
+    elif fault == "slow-subscriber":
+        await stall(cluster, victim)
     elif fault != "none":
         FAULTS[fault].begin(cluster, victim)
         await let_time_pass()
