@@ -12,6 +12,7 @@ from replicas_support import LIMITS, RECORDS, Cluster
 from liftbridge.broker.partitions.maintenance.scrubber import LogScrubber
 from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.replica.problems import PartitionProblems
+from liftbridge.broker.replication import range_comparison
 from liftbridge.broker.replication.range_comparison import ReplicaRangeComparator
 from liftbridge.broker.replication.value_comparison import CurrentValueComparator
 from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle
@@ -77,6 +78,25 @@ async def test_report_names_replicas_that_agree(cluster):
     assert str(found[0]) == (
         "replicas have different messages at the offsets 3 to 8: those of s0, s2 and those of s1"
     )
+
+
+@pytest.mark.parametrize(("round_trip", "requests"), [(0.1, 4), (2, RECORDS // 3)])
+async def test_ranges_grow_while_replicas_answer_quickly(
+    cluster, monkeypatch, mock_clock, round_trip, requests
+):
+    monkeypatch.setattr(range_comparison, "RANGE_BYTES", 1)  # one batch
+    ask = cluster.routers["s0"].ask
+    asked = []
+
+    async def ask_far(broker, *arguments):
+        asked.append(broker)
+        mock_clock.jump(round_trip / 2)  # for each of the two replicas
+        return await ask(broker, *arguments)
+
+    monkeypatch.setattr(cluster.routers["s0"], "ask", ask_far)
+    cluster.replace_log("s1", 3, 6, 21)
+    assert [(each.first, each.last) for each in await cluster.compare()] == [(3, 8), (21, 23)]
+    assert asked.count("s1") == requests
 
 
 async def test_removed_messages_are_not_a_difference(cluster):

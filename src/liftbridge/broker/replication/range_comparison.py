@@ -8,6 +8,7 @@ difference. The files cannot be compared directly, because each server encrypts,
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Mapping
@@ -23,12 +24,16 @@ from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.log import CorruptBatchError, Log, LogError, differing_digests, xxh64
 from liftbridge.proto import internal_pb2
+from liftbridge.util.concurrency import visit_all
 
 COMPARE_RANGE = PeerRequest(
     "replicas.compare_range", internal_pb2.CompareRange, internal_pb2.ComparedRange, is_bulk=True
 )
-# How many bytes of the leader's log are compared in one request.
+# How many bytes of the leader's log are compared in one request. The size doubles while a comparison takes
+# less than RANGE_SECONDS, so that round trips matter little, and a low rate of reading causes no timeout.
 RANGE_BYTES = 1 << 20
+MAX_RANGE_BYTES = 16 << 20
+RANGE_SECONDS = 1.0
 # The maximum size of the digests in a response. A replica may have far more messages in a range than the
 # leader, for example if it has not compacted them yet.
 MAX_RESPONSE_BYTES = 8 << 20
@@ -120,17 +125,21 @@ class ReplicaRangeComparator:
             answer.digests = b"" if answer.equal else digests
         return answer
 
-    def _read(self, log: Log, first: int, next_offset: int, max_bytes: int) -> tuple[bytes, int]:
+    def _read(
+        self, log: Log, first: int, next_offset: int, max_bytes: int, max_read: float = math.inf
+    ) -> tuple[bytes, int]:
         """Return the message digests of an offset range, and the offset after the last one read.
 
-        Reading stops early once the digests reach `max_bytes`. This does blocking I/O.
+        Reading stops early once the digests reach `max_bytes`, or the bytes that were read `max_read`.
+        This does blocking I/O.
         """
         parts = []
         place = first
         size = 0
-        while place < next_offset and size < max_bytes:
+        while place < next_offset and size < max_bytes and max_read > 0:
             digests, place, read = log.reader.digests(place, next_offset, RANGE_BYTES)
             self._spend(read)
+            max_read -= read
             parts.append(digests)
             size += len(digests)
         return b"".join(parts), place
@@ -144,29 +153,29 @@ class ReplicaRangeComparator:
         """
         differences: list[ReplicaDifference] = []
         next_offset = min(next_offset, replica.replica_log.high_watermark + 1)
+        size = RANGE_BYTES
         while first < next_offset:
-            digests, reached, read = await trio.to_thread.run_sync(
-                replica.log.reader.digests, first, next_offset, RANGE_BYTES
-            )
-            await trio.to_thread.run_sync(self._spend, read)
+            began = trio.current_time()
+            # A replica's digests of this range should fit into a response, even if it has more messages.
+            read = partial(self._read, replica.log, first, next_offset, MAX_RESPONSE_BYTES // 8, size)
+            digests, reached = await trio.to_thread.run_sync(read)
             results = _ReplicaComparisonResults(self._broker)
             others = [each for each in replica.metadata.isr if each != self._broker]
-            for broker in others:
-                reached = min(
-                    reached, await self._compare_with(broker, replica, first, reached, digests, results)
-                )
-            results.add_to(differences, others, reached)
-            first = reached
+            compare_with = partial(self._compare_with, replica, first, reached, digests, results)
+            first = min(await visit_all(compare_with, others), default=reached)
+            results.add_to(differences, others, first)
+            is_quick = trio.current_time() - began < RANGE_SECONDS
+            size = min(2 * size, MAX_RANGE_BYTES) if is_quick else max(size // 2, RANGE_BYTES)
         return differences
 
     async def _compare_with(
         self,
-        broker: str,
         replica: RepairableReplica,
         first: int,
         next_offset: int,
         digests: bytes,
         results: _ReplicaComparisonResults,
+        broker: str,
     ) -> int:
         """Compare a range with one replica. Returns the offset at which the comparison ended."""
         question = internal_pb2.CompareRange(
