@@ -122,6 +122,16 @@ def test_partition_that_has_sent_little_goes_ahead_of_the_busy_ones():
         take_turns(link, 50)
 
 
+def test_partition_that_sends_little_goes_ahead_of_a_burst_after_a_pause():
+    link = CreditScheduler(1_000_000, 10)
+    for key in (*range(50), "live"):
+        link.offer(key)
+        link.sent(link.next()[0], 1 if key == "live" else 10, more=False)
+    for key in (*range(50), "live"):
+        link.offer(key)
+    assert take_turns(link, 51) == ["live", *range(50)]
+
+
 def test_backlog_gets_an_eighth_of_a_busy_link_and_all_of_an_idle_one():
     link = CreditScheduler(1_000_000, 10)
     link.offer(BACKLOG)
@@ -202,8 +212,8 @@ def test_partition_withdrawn_while_sending_uses_credit():
     link = CreditScheduler(100, 60)
     for again in (False, True):
         link.offer("a")
-        link.offer("b")
         assert link.next() == ("a", min(60, link.credit))
+        link.offer("b")
         link.remove("a")
         if again:
             link.offer("a")

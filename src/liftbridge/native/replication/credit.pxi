@@ -5,8 +5,9 @@
 # partition with little to send can go first.
 #
 # Partitions are scheduled by start-time fair queueing. The bytes that a partition sends move its next turn back by as
-# much, so one that has sent little is ahead of all that are busy. The replicas that are out of sync have their turns
-# together, as BACKLOG, however many they are.
+# much, so one that has sent little is ahead of all that are busy. After a pause, a publisher can make many partitions
+# busy at once, with the same start. Among those, the one whose previous turn was the smallest goes first. The replicas
+# that are out of sync have their turns together, as BACKLOG, however many they are.
 #
 # A batch that is large for the window is sent in pieces, between which other partitions have their turns. Both ends
 # hold it in memory meanwhile, so a link splits one batch at a time.
@@ -41,10 +42,11 @@ cdef class CreditScheduler:
     cdef public int64_t quantum
     cdef public object splitter
     cdef readonly bint has_backlog
-    cdef list heap  # of (start, number of the offer, partition); an entry that is not in `queued` is obsolete
+    cdef list heap  # of (start, previous size, number of the offer, partition); obsolete unless it is in `queued`
     cdef dict queued  # the entries of `heap`, by partition
     cdef OrderedKeys deferred  # the partitions that wait until there is no `splitter`
     cdef dict ends  # the earliest start of each partition's next turn, since the link was last idle
+    cdef dict sizes  # the bytes of each partition's latest turn that had any
     cdef int64_t start  # of the latest turn, in bytes
     cdef int64_t offers
     cdef int64_t backlog_claim  # positive if BACKLOG has had less than its share
@@ -59,6 +61,7 @@ cdef class CreditScheduler:
         self.queued = {}
         self.deferred = OrderedDict()
         self.ends = {}
+        self.sizes = {}
 
     cpdef bint is_ready(self) except -1:
         """Return whether a partition has data, and there is credit for it."""
@@ -85,7 +88,8 @@ cdef class CreditScheduler:
             self.has_backlog = True
         elif key not in self.queued and key not in self.deferred:
             self.offers += 1
-            self.queued[key] = entry = max(self.start, <int64_t> self.ends.get(key, 0)), self.offers, key
+            start = max(self.start, <int64_t> self.ends.get(key, 0))
+            self.queued[key] = entry = start, self.sizes.get(key, INT64_MAX), self.offers, key
             heappush(self.heap, entry)
         return 0
 
@@ -96,6 +100,7 @@ cdef class CreditScheduler:
         self.queued.pop(key, None)
         self.deferred.pop(key, None)
         self.ends.pop(key, None)
+        self.sizes.pop(key, None)
         if not self.queued:
             self.heap.clear()
         return 0
@@ -128,10 +133,11 @@ cdef class CreditScheduler:
             return self.deferred.popitem(False)[0]
         while True:
             entry = heappop(self.heap)
-            if self.queued.get(entry[2]) is entry:
-                del self.queued[entry[2]]
+            key = entry[3]
+            if self.queued.get(key) is entry:
+                del self.queued[key]
                 self.start = entry[0]
-                return entry[2]
+                return key
 
     cpdef int sent(self, key, int64_t size, bint more) except -1:
         """End the current turn, in which `size` bytes were sent, and requeue the partition if it has `more`.
@@ -148,6 +154,8 @@ cdef class CreditScheduler:
             self.backlog_claim -= size * (BACKLOG_SHARE - 1)
         else:
             self.ends[key] = self.start + size
+            if size:
+                self.sizes[key] = size
             if self.has_backlog:
                 self.backlog_claim += size
         if more or self.offered_in_turn:
