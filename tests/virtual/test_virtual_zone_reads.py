@@ -10,6 +10,7 @@ from virtual_cluster.group_log import is_read_as_follower
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import STREAM, wait_healthy, within
 
+from liftbridge.client import AckPolicy
 from liftbridge.proto import api_pb2
 
 CONTROLLER, LEADER, NEAR, ENTRY = "s1", "s2", "s3", "s4"
@@ -119,8 +120,15 @@ async def test_member_gets_no_uncommitted_message(cluster):
     await member.expect(range(6))
 
 
+REMOVALS = {
+    "erasure": lambda client, offset: client.cluster.delete_message(STREAM, offset, wait=0),
+    "purge": lambda client, offset: client.cluster.purge_stream(STREAM, before_offset=offset + 1),
+    "skip": lambda client, offset: client.cluster.skip_message("g", partition=0, offset=offset),
+}
+
+
 @pytest.mark.parametrize("follower", ["current", "late"])
-@pytest.mark.parametrize("removal", ["erasure", "purge", "skip"])
+@pytest.mark.parametrize("removal", REMOVALS)
 @scenario
 async def test_removed_message_is_not_delivered(cluster, removal, follower):
     """A late follower has yet to hear of the removal when the member begins to read."""
@@ -130,16 +138,50 @@ async def test_removed_message_is_not_delivered(cluster, removal, follower):
     if follower == "late":
         cluster.network.cut(NEAR, CONTROLLER)
     async with cluster.client(CONTROLLER) as client:
-        if removal == "erasure":
-            await client.cluster.delete_message(STREAM, 0)
-        elif removal == "purge":
-            await client.cluster.purge_stream(STREAM, before_offset=1)
-        else:
-            await client.cluster.skip_message("g", partition=0, offset=0)
+        await REMOVALS[removal](client, 0)
     member.may_start.set()
     await member.expect(range(1, 5))
     cluster.network.heal()
     await wait_source(cluster, NEAR)
+
+
+@pytest.mark.parametrize("removal", ["erasure", "purge"])  # a skip returns before other servers know of it
+@scenario
+async def test_message_that_is_removed_on_its_way_from_the_follower_is_not_delivered(cluster, removal):
+    await form(cluster)
+    member = await member_at_near(cluster)
+    async with cluster.client(CONTROLLER) as client:
+        await publish(1)
+        await member.expect(range(6))
+        cluster.network.cut(NEAR, ENTRY)
+        await publish(1)
+        await REMOVALS[removal](client, 6)
+    delivered = member.offsets
+    cluster.network.heal()
+    await publish(1)
+    await member.expect([*delivered, 7])
+
+
+@pytest.mark.parametrize("controller", ["reachable", "unreachable"])
+@pytest.mark.parametrize("removal", ["erasure", "purge"])
+@scenario
+async def test_zone_that_stalls_during_a_removal_does_not_deliver_the_message(cluster, removal, controller):
+    """The follower gets the message and its commit before either server of the zone hears of the removal."""
+    await form(cluster)
+    member = await member_at_near(cluster)
+    async with cluster.client(CONTROLLER) as client:
+        for name in NEAR, ENTRY:
+            cluster.pause(name)
+        ack = await client.publish(STREAM, b"secret", ack_policy=AckPolicy.ALL, timeout=30)
+        await REMOVALS[removal](client, ack.offset)
+    if controller == "unreachable":
+        cluster.network.cut(CONTROLLER, NEAR, ENTRY)
+    for name in NEAR, ENTRY:
+        cluster.resume(name)
+    await trio.sleep(2)
+    cluster.network.heal()
+    await wait_healthy(cluster)
+    assert member.offsets == [*range(5)]
 
 
 @scenario

@@ -5,7 +5,8 @@ and after any failure of the follower, the leader does, until a poll finds that 
 
 Invariants:
 - A new subscription continues after the last record that was sent, so the client notices no leader change.
-- Records that were read ahead for a slow member are read again after an erasure, a purge or a skip.
+- Records that were read ahead for a slow member are read again after an erasure, a purge or a skip. So are
+  those that arrive from a follower afterwards, because it may have missed the removal.
 - Records wait for their turn within the server's budget. The exception is a relayed message that exceeds its
   window, of which a call has one at a time.
 """
@@ -327,7 +328,7 @@ class PartitionFeed(PartitionFeedBase):
             await assembly.aclose()
 
         async with AsyncExitStack() as assembly:
-            await relay.pass_to(receive, self)
+            await relay.pass_to(receive, _FollowerOutlet(self) if self._follows else self)
 
     async def _deliver(self, load: Callable[[], Awaitable[memoryview]], size: int) -> None:
         """Send whole messages of the subscription, one response in each turn."""
@@ -343,8 +344,12 @@ class PartitionFeed(PartitionFeedBase):
         """Raise UNAVAILABLE if records that were read ahead may have been erased, purged or skipped since."""
         if self._follows:
             await self._cluster.followers.check_metadata()
-        if self._removals() != self._removals_at_start:
+        if self.has_new_removals():
             raise rpc_error(Reason.UNAVAILABLE, "messages may have been removed, so they are read again")
+
+    def has_new_removals(self) -> bool:
+        """Return whether there has been an erasure, a purge or a skip since the subscription began."""
+        return self._removals() != self._removals_at_start
 
     def _removals(self) -> object:
         stream = self._cluster.controller.state.stream_by_id(self._stream.stream_id)
@@ -376,6 +381,20 @@ class PartitionFeed(PartitionFeedBase):
     def _check_continues(self, offset: int) -> None:
         if offset <= self._last:
             self._rewind(offset)
+
+
+class _FollowerOutlet:
+    """The outlet for the records of a follower on another server. It declines them after a removal."""
+
+    def __init__(self, feed: PartitionFeed) -> None:
+        self._feed = feed
+
+    @property
+    def room(self) -> int:
+        return self._feed.room
+
+    def send_at_once(self, data: bytes) -> bool:
+        return not self._feed.has_new_removals() and self._feed.send_at_once(data)
 
 
 def _deleted_error(owned: OwnedPartition) -> RpcFailedError:
