@@ -205,7 +205,7 @@ async def test_high_watermark_goes_with_the_next_batch_of_any_partition(tmp_path
         quiet.role.commit_replicated = append
         link.send(KEY, fetch("s1", last_epoch=EPOCH, next_offset=1))
         come = [(key, len(data.batches), data.high_watermark) for key, data, _ in await link.receive()]
-        assert come == [(OTHER, 1, -1), (KEY, 0, 0)]
+        assert come == [(KEY, 0, 0), (OTHER, 1, -1)]
 
         link.send(OTHER, fetch("s1", last_epoch=EPOCH, next_offset=1))
         come = [(key, len(data.batches), data.high_watermark) for key, data, _ in await link.receive()]
