@@ -3,13 +3,15 @@
 A new file gets its final name only after it is complete and has been read back, so an interrupted backup
 leaves an older backup at that path untouched. A backup that lacks some of its data gets the suffix
 `.incomplete`, so that it never replaces a complete one.
+
+Blocks are read back and synced while later ones arrive, so that little of this work is left at the end.
 """
 
 from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
     from liftbridge.backup.export import StreamExporter
     from liftbridge.backup.file_format import BinaryDestination
 
+_SYNC_INTERVAL = 1.0
+
 
 async def write_backup_file(
     client: lc.Client, names: Sequence[str], path: Path, reporter: BackupReporter, *, deletions: bool
@@ -32,13 +36,18 @@ async def write_backup_file(
 
     If `deletions` is true, the backup counts as incomplete when a stream is deleted while it runs.
     """
+    from liftbridge.backup.tasks import open_tasks
+
     # Write through a symlink, so that a link to the newest backup stays a link.
     written = Path(os.path.realpath(path)) if path.is_symlink() else path
     unfinished = written.with_name(f"{written.name}.unfinished")
     with open_private(unfinished, replaced=written) as file:
         try:
-            backup = await write_backup(client, file, names, reporter)
-            await trio.to_thread.run_sync(_sync_and_check, file, unfinished)
+            async with open_tasks() as tasks:
+                tasks.start_soon(_keep_syncing, file)
+                backup = await write_backup(client, file, names, reporter, _block_checker(file, unfinished))
+                tasks.cancel_scope.cancel()
+            await trio.to_thread.run_sync(sync_file, file.fileno())
             complete = backup.fault(deletions=deletions) is None
             kept = written if complete else written.with_name(f"{written.name}.incomplete")
             unfinished.replace(kept)
@@ -50,30 +59,51 @@ async def write_backup_file(
 
 
 async def write_backup(
-    client: lc.Client, file: BinaryDestination, names: Sequence[str], reporter: BackupReporter
+    client: lc.Client,
+    file: BinaryDestination,
+    names: Sequence[str],
+    reporter: BackupReporter,
+    after_block: Callable[[], None] = lambda: None,
 ) -> StreamExporter:
-    """Write a backup of the named streams to an open file."""
+    """Write a backup of the named streams to an open file. `after_block` is called in a worker thread."""
     from liftbridge.backup.export import StreamExporter
     from liftbridge.backup.file_format import BackupWriter
 
     writer = BackupWriter(file)
-    backup = StreamExporter(
-        client, names, lambda block: trio.to_thread.run_sync(writer.write, block), reporter
-    )
+
+    def write(block: backup_pb2.Block) -> None:
+        writer.write(block)
+        if block.HasField("end"):
+            writer.end()
+        after_block()
+
+    backup = StreamExporter(client, names, lambda block: trio.to_thread.run_sync(write, block), reporter)
     await backup.run()
-    await trio.to_thread.run_sync(writer.end)
     return backup
 
 
-def _sync_and_check(file: BinaryIO, path: Path) -> None:
-    """Sync a new backup file and verify it by reading it back. Raises OSError or BackupFileError."""
+async def _keep_syncing(file: BinaryIO) -> None:
+    while True:
+        await trio.sleep(_SYNC_INTERVAL)
+        await trio.to_thread.run_sync(sync_file, file.fileno())
+
+
+def _block_checker(file: BinaryIO, path: Path) -> Callable[[], None]:
+    """Return a function that flushes and reads back the newest block. It raises OSError, BackupFileError."""
     from liftbridge.backup.file_format import read_blocks
 
-    file.flush()
-    sync_file(file.fileno())
-    file.seek(0)
-    for _ in read_blocks(file, str(path)):
-        pass
+    blocks = read_blocks(file, str(path))
+    checked = 0
+
+    def check() -> None:
+        nonlocal checked
+        file.flush()
+        file.seek(checked)
+        if next(blocks).HasField("end"):
+            next(blocks, None)  # reads the mark after the last block
+        checked = file.seek(0, os.SEEK_END)
+
+    return check
 
 
 @contextmanager

@@ -34,6 +34,7 @@ from liftbridge import client as lc
 from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.read_ahead import READ_AHEAD_BYTES, Write, write_in_order
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
+from liftbridge.backup.tasks import open_tasks
 from liftbridge.proto import backup_pb2, cluster_pb2
 from liftbridge.protocol.names import CURSORS_STREAM, DEAD_LETTER_SUFFIX
 from liftbridge.stream_state.description import has_server_subject
@@ -119,10 +120,9 @@ class StreamExporter:
 
     async def run(self) -> None:
         """Write all blocks of the export."""
-        status = await self._client.cluster.status()
-        header = backup_pb2.Header(created=time.time_ns(), cluster_id=status.cluster_id, streams=self._names)
-        await self._write(backup_pb2.Block(header=header))
-        known = await self._client.metadata()
+        async with open_tasks() as tasks:
+            tasks.start_soon(self._write_header)
+            known = await self._client.metadata()
         exported = 0
         while names := self._names[exported:]:  # each round may append dead-letter streams
             exported = len(self._names)
@@ -136,6 +136,11 @@ class StreamExporter:
             await self._write_messages(contents, advance)
         end = backup_pb2.End(messages=self.messages, gaps=self._all_gaps)
         await self._write(backup_pb2.Block(end=end))
+
+    async def _write_header(self) -> None:
+        status = await self._client.cluster.status()
+        header = backup_pb2.Header(created=time.time_ns(), cluster_id=status.cluster_id, streams=self._names)
+        await self._write(backup_pb2.Block(header=header))
 
     async def _write_messages(
         self, contents: Mapping[tuple[str, int], lc.PartitionContents], advance: Advance
