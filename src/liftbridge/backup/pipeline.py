@@ -95,7 +95,7 @@ class RestorePipeline:
         try:
             await self._call(request)
         except lc.RpcError as error:
-            if error.code not in _CROWDED_OUT:
+            if error.code not in _CROWDED_OUT or error.reason == lc.Reason.MESSAGE_TOO_LARGE:
                 raise
             # If it is refused again when it is alone, the refusal has another cause.
             self._refused.add(request)

@@ -152,9 +152,14 @@ def test_size_limit_of_nginx_is_overcome_or_named(servers, proxy, tmp_path):
     with connect(address) as client, pytest.raises(lc.MessageTooLargeError, match="client_max_body_size"):
         client.publish(acked, bytes(2 << 20))
 
-    backup, copy = str(tmp_path / "backup"), fresh()
-    assert run_command("backup", acked, "-o", backup, "--server", address).status == 0
-    done = run_command("restore", backup, "--stream", acked, "--as", copy, "--server", address)
+    def restored():
+        backup = str(tmp_path / "backup")
+        assert run_command("backup", acked, "-o", backup, "--server", address).status == 0
+        return run_command("restore", backup, "--stream", acked, "--as", fresh(), "--server", address)
+
+    assert restored().status == 0
+    publish(servers.any_api(), acked, bytes(1_040_000))  # its request also has earlier messages
+    done = restored()
     assert done.status == 1
     assert "client_max_body_size" in done.err
 
