@@ -240,6 +240,38 @@ def by_copy(script: Script) -> list[Content]:
     return stored
 
 
+def by_copied_batch(script: Script) -> list[Content]:
+    """As mirrors store the batches of their source, in which an append may be incomplete."""
+    encoder = Encoder(script)
+    data = b""
+    for offset in range(script.number() % 5):
+        position = api_pb2.Record(offset=offset + 1, timestamp=ingest.NOW).SerializeToString()
+        data += field(13, encoder.message(api_pb2.Record.DESCRIPTOR) + position)
+    data += encoder.message(api_pb2.RecordBatch.DESCRIPTOR)
+    expected = decoded("RecordBatch", data)
+    messages = copies_of()
+    try:
+        messages.add_batch(data)
+    except ValueError as error:
+        assert expected is None or "must ascend" in str(error)
+        return []
+    stored: list[Content] = []
+    held = messages.split_incomplete()
+    for some in (messages, held):
+        index = 0
+        while index < len(some):
+            builder = BatchBuilder()
+            try:
+                some.fill(builder, index, script.number())
+            except ValueError as error:
+                assert "timestamp" in str(error)
+                return stored
+            index += builder.count
+            stored += read_back(builder)
+    assert expected is None or stored == [content_of(each.key, each) for each in expected.records]
+    return stored
+
+
 def by_import(script: Script) -> list[Content]:
     encoder = Encoder(script)
     headers = [(encoder.text(), encoder.text()) for _ in range(script.number() % 4)]
@@ -291,6 +323,7 @@ WAYS = {
     )
     for path in ("direct", "nats")
 }
+WAYS["copied-batch"] = by_copied_batch  # inputs of the corpus choose a way by its position
 
 
 def seeds() -> Iterator[bytes]:
