@@ -5,9 +5,10 @@ from pathlib import Path
 import pytest
 import trio
 from virtual_cluster.commands import command_names, run_command
-from virtual_cluster.round_trips import compare
+from virtual_cluster.round_trips import MANY, ROUND_TRIP, Script, compare
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.steps import STREAM, wait_healthy
+from virtual_cluster.servers import form_quiet
+from virtual_cluster.steps import STREAM, wait_healthy, within
 
 OFFLINE = "It works on local files, without a server."
 ONE_PARTITION = "It names one partition, or one key of a keyed stream."
@@ -186,3 +187,17 @@ async def test_a_hundred_partitions_take_few_more_round_trips_than_one(cluster, 
                 await run_command(line.format(**values), *script.addresses)
 
     await compare(cluster, layout, run)
+
+
+@scenario
+async def test_small_replicas_of_a_removed_server_move_together(cluster):
+    """Leaders change and the command polls meanwhile, so the time varies too much for a comparison."""
+    await form_quiet(cluster)
+    script = Script(cluster, ("s3",), MANY)
+    await create(script)
+    await run_command("cluster reassign t --to s1,s2", *script.addresses)
+    await settle(script)
+    for name in cluster.names:
+        cluster.network.delay(name, cluster.others(name), ROUND_TRIP / 2)
+    with within(MANY * ROUND_TRIP, "the removal"):
+        await run_command("cluster remove s1 --wait", *script.addresses)

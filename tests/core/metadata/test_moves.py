@@ -342,6 +342,16 @@ def test_removed_broker_gives_up_its_replicas_a_few_at_a_time():
     assert cluster.state.load("a").partitions == 0
 
 
+@pytest.mark.parametrize(("large", "moved"), [(0, 20), (MOVES_PER_BROKER, 20), (MOVES_PER_BROKER + 1, 19)])
+def test_small_partitions_do_not_wait_for_each_other(large, moved):
+    cluster = Controlled("abcd", partitions=20)
+    cluster.apply(REMOVE)
+    state = cluster.state
+    small = {(STREAM, number) for number in range(20 - large)}
+    streams, brokers = list(state.streams.values()), list(state.brokers.values())
+    assert len(next_moves(streams, brokers, balancing=False, own={}, small=small).changes) == moved
+
+
 def test_removal_continues_after_a_change_of_controller():
     cluster = Controlled("abcde")
     cluster.apply(SetMaintenanceFlagOperation("e", BrokerMaintenanceFlag.REMOVED))

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import trio
 
+from liftbridge.broker.cluster.partition_sizes import SMALL_PARTITION_BYTES
 from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError
 from liftbridge.broker.replication.range_verification import ask_to_verify
 from liftbridge.broker.requests import RequestRouter
@@ -78,6 +79,11 @@ class DepartingCopy:
         if self._log is None:
             raise LogClosedError(f"{self} has no open log")
         return self._log
+
+    @property
+    def is_small(self) -> bool:
+        log = self._log  # a worker thread may close it
+        return log is not None and log.size_bytes <= SMALL_PARTITION_BYTES
 
     @property
     def may_have_missed_deletions(self) -> bool:

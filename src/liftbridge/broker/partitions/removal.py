@@ -45,8 +45,10 @@ FIRST_RETRY_DELAY = 0.1
 MAX_RETRY_DELAY = 30.0
 # Most copies are gone within this many seconds, and are not worth a line in the status.
 REPORT_DELAY = 2.0
-# How many logs this server has another one read at a time.
+# How many logs this server has another one read at a time. Small logs cost mostly round trips, so they
+# have a limit of their own.
 READS_PER_SERVER = 2
+SMALL_READS_PER_SERVER = 128
 
 _logger = logging.getLogger("liftbridge.streams")
 
@@ -77,6 +79,7 @@ class ReplicaRemover:
         self._has_found_all = False
         self._threads = trio.Semaphore(MAX_OPENING_LOGS)
         self._reads: dict[str, trio.Semaphore] = defaultdict(partial(trio.Semaphore, READS_PER_SERVER))
+        self._small_reads = defaultdict[str, trio.Semaphore](partial(trio.Semaphore, SMALL_READS_PER_SERVER))
         supplier = LogRepairRequestHandler[DepartingCopy](self._copies.get, damaged=lambda *_: None)
         requests.serve(READ_DEPARTING, supplier.answer)
         requests.serve(DEPARTURES, self._answer_departures)
@@ -198,7 +201,7 @@ class ReplicaRemover:
         async with self._threads:
             await trio.to_thread.run_sync(copy.refresh, open_log)
         for witness in filter(copy.unconfirmed_by, self._witnesses(copy)):
-            async with self._reads[witness.id]:
+            async with (self._small_reads if copy.is_small else self._reads)[witness.id]:
                 await copy.verify_on(witness, self._requests, self._state.applied_index)
 
     def _witnesses(self, copy: DepartingCopy) -> list[RegisteredBroker]:

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from liftbridge.broker.cluster.live_servers import ask_members
+from liftbridge.broker.cluster.partition_sizes import DESCRIBE
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partition_health import metadata_problem
 from liftbridge.broker.partitions.maintenance.service import MaintenanceService
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.stream_info.description import add_follower, add_partition, merge_followers
 from liftbridge.broker.stream_info.problems import (
@@ -28,10 +28,6 @@ from liftbridge.broker.stream_info.settings import settings_in_effect
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.names import SILENT_CAUSE
-
-DESCRIBE = PeerRequest(
-    "streams.describe", cluster_pb2.DescribeStreamsRequest, cluster_pb2.DescribeStreamsResponse
-)
 
 
 class StreamDescriber:

@@ -16,7 +16,7 @@ controller calls it again after each change, and a new controller continues wher
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from types import MappingProxyType
@@ -40,6 +40,8 @@ from liftbridge.protocol.reasons import Reason
 
 # The maximum number of replicas being copied to one broker at a time. Copying competes with live traffic.
 MOVES_PER_BROKER = 2
+# The same limit for the replicas of small partitions, whose moves consist mostly of round trips.
+SMALL_MOVES_PER_BROKER = 128
 # The maximum number of partitions in one reassignment operation. It can exceed `MOVES_PER_BROKER`, because a
 # reassignment that only changes the preferred leader copies no data.
 ORDERS_AT_ONCE = 64
@@ -162,6 +164,15 @@ def check_not_balancing(state: ClusterState) -> None:
         )
 
 
+def operator_wants_moves(state: ClusterState) -> bool:
+    """Whether a rebalance or the removal of a broker is in progress."""
+    return state.balancing or bool(_being_removed(state.brokers.values()))
+
+
+def _being_removed(brokers: Iterable[RegisteredBroker]) -> list[RegisteredBroker]:
+    return [broker for broker in brokers if broker.removing and broker.state is not BrokerState.REMOVED]
+
+
 def may_need_moves(state: ClusterState, own: Mapping[str, int]) -> bool:
     """Whether `next_moves` could return an operation. This check is much cheaper than calling it."""
     places = sum(broker.serves for broker in state.brokers.values())
@@ -193,6 +204,7 @@ def next_moves(
     balancing: bool,
     own: Mapping[str, int],
     keeping: Collection[str] = (),
+    small: Container[PartitionKey] = (),
 ) -> Operation | None:
     """Return the next operation of a broker removal or rebalance, or None if there is nothing to do now.
 
@@ -201,9 +213,10 @@ def next_moves(
     those of the internal streams move apart. Finally, if an operator wants it, replicas are spread evenly.
 
     `own` is the desired replica count of each internal stream, by name. The brokers in `keeping` stay
-    registered, because they have copies of former replicas that may be needed for a repair.
+    registered, because they have copies of former replicas that may be needed for a repair. The partitions in
+    `small` have so few bytes that many of them may move at once.
     """
-    going = [broker for broker in brokers if broker.removing and broker.state is not BrokerState.REMOVED]
+    going = _being_removed(brokers)
     partitions = {
         (stream.stream_id, partition.id): partition for stream in streams for partition in stream.partitions
     }
@@ -218,7 +231,7 @@ def next_moves(
         layout.steps() if balancing else layout.evacuation(),
         layout.separation((stream.stream_id, each.id) for stream in internal for each in stream.partitions),
     )
-    changes = _within_move_limit(partitions, steps)
+    changes = _within_move_limit(partitions, steps, small)
     if changes:
         return ReassignPartitionsOperation(changes)
     moving = any(partition.moving for partition in partitions.values())
@@ -246,22 +259,30 @@ def _resize_internal_streams(
 
 
 def _within_move_limit(
-    partitions: Mapping[PartitionKey, PartitionRecord], steps: Iterable[Step]
+    partitions: Mapping[PartitionKey, PartitionRecord], steps: Iterable[Step], small: Container[PartitionKey]
 ) -> tuple[ReplicaReassignment, ...]:
-    """Return the first steps that stay within the limit of concurrent new replicas per broker.
+    """Return the first steps that stay within the limits of concurrent new replicas per broker.
 
-    Later steps depend on earlier ones, so the list ends at the first step that exceeds the limit.
+    Later steps depend on earlier ones, so the list ends at the first step that exceeds a limit.
     """
     # A leaderless partition copies nothing, so its move does not count towards the limit.
-    coming = Counter(broker for each in partitions.values() if each.leader for broker in each.adding)
+    coming = Counter(
+        (broker, where in small)
+        for where, each in partitions.items()
+        if each.leader
+        for broker in each.adding
+    )
     new_replicas: dict[PartitionKey, tuple[str, ...]] = {}
     for step in steps:
         gets = Counter(
-            broker
+            (broker, where in small)
             for where, replicas in step.items()
             for broker in {*replicas}.difference(partitions[where].replicas, new_replicas.get(where, ()))
         )
-        if any(coming[broker] + count > MOVES_PER_BROKER for broker, count in gets.items()):
+        if any(
+            coming[broker, is_small] + count > (SMALL_MOVES_PER_BROKER if is_small else MOVES_PER_BROKER)
+            for (broker, is_small), count in gets.items()
+        ):
             break
         coming += gets
         new_replicas.update(step)

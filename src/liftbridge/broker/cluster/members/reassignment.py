@@ -2,9 +2,9 @@
 to the replication factor of the internal streams, of replicated streams, of dead letters, and of all streams
 after a recovery of the cluster. An internal stream that has grown enough also gets its durability here.
 
-Only a few replicas move at a time. The metadata alone determines the next moves (`core/metadata/moves.py`),
-so a new controller continues where the last one stopped. The controller computes them in a thread after each
-change, because that involves all partitions.
+Only a few replicas move at a time, unless they are small. The metadata alone determines where replicas go
+(`core/metadata/moves.py`), so a new controller continues where the last one stopped. The controller computes
+the moves in a thread after each change, because that involves all partitions.
 
 Invariants:
 - A broker never unregisters itself. It first hands over the controller role (`membership.py`), because
@@ -25,13 +25,15 @@ from functools import partial
 
 import trio
 
+from liftbridge.broker.cluster.partition_sizes import SmallPartitionFinder
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.broker_operations import UnregisterBrokerOperation
 from liftbridge.core.metadata.durability import missing_replicas
-from liftbridge.core.metadata.moves import may_need_moves, next_moves
+from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.moves import may_need_moves, next_moves, operator_wants_moves
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
 from liftbridge.proto import internal_pb2
@@ -75,6 +77,7 @@ class ReplicaReassigner:
         self._controller = controller
         self._requests = requests
         self._own = own
+        self._small = SmallPartitionFinder(requests)
         self._keeping: list[str] = []
         self._refusal = ""
 
@@ -109,9 +112,12 @@ class ReplicaReassigner:
         self._keeping = []
         if not may_need_moves(state, factors):
             return None
+        small = frozenset[PartitionKey]()
+        if operator_wants_moves(state):
+            small = await self._small.find(list(filter(state.registry.alive, state.brokers)))
         streams = list(state.streams.values())
         brokers = list(state.brokers.values())
-        plan = partial(next_moves, streams, brokers, balancing=state.balancing, own=factors)
+        plan = partial(next_moves, streams, brokers, balancing=state.balancing, own=factors, small=small)
         planned = await trio.to_thread.run_sync(plan)
         while isinstance(planned, UnregisterBrokerOperation) and await self._keeps_copies(planned.broker):
             self._keeping.append(planned.broker)
