@@ -25,10 +25,9 @@ class FairQueue(Generic[Sender]):
     def __init__(self) -> None:
         self._clock = 0.0
         self._arrivals = 0
-        self._heap: list[
-            tuple[float, int, int, Sender]
-        ] = []  # due time, arrival, size; also of former senders
-        self._waiting: dict[Sender, int] = {}  # their arrivals
+        # The due time, arrival, size and sender of each request. Withdrawn ones are removed later.
+        self._heap: list[tuple[float, int, int, Sender]] = []
+        self._waiting: dict[Sender, int] = {}  # the arrival of the valid request of each sender
 
     def __len__(self) -> int:
         return len(self._waiting)

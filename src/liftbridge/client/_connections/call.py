@@ -46,9 +46,6 @@ class CallOwner(Protocol):
     now: Callable[[], float]
     new_event: Callable[[], anyio.Event]
 
-    @property
-    def horizon(self) -> float: ...
-
     def new_call_window(self) -> CallWindow | None: ...
 
     def abandon(self, call: GrpcClientCall) -> None:
@@ -134,11 +131,6 @@ class GrpcClientCall:
         if self._window is not None:
             self._window.close()
 
-    @property
-    def horizon(self) -> float:
-        """The seconds of work that should be in flight on the connection of this call."""
-        return self._connection.horizon
-
     # Sending.
 
     async def send(
@@ -169,18 +161,13 @@ class GrpcClientCall:
             self._writer.write_data(self.id, view[position:end], last=last and end == size)
             position = end
 
-    @property
-    def room(self) -> int:
-        """The number of bytes that `send_at_once` can currently accept."""
-        return 0 if self._finished else min(self.send_window, self._writer.room(), self._writer.uplink.room)
-
     def send_at_once(self, data: bytes, *, last: bool = False) -> bool:
         """Send complete length-prefixed messages without waiting. No other task may be sending.
 
         Returns False, having sent nothing, if they do not all fit. The caller must then use `send`.
         """
         writer = self._writer
-        if len(data) > self.room:
+        if self._finished or len(data) > min(self.send_window, writer.room(), writer.uplink.room):
             return False
         if self.compression is not None:
             data = bytes(self.compression.compress(data))

@@ -170,16 +170,6 @@ class GrpcClientConnection:
         """Whether nothing has arrived recently, so that the connection may be dead."""
         return self.now() >= self._activity.last_received + MIN_UNANSWERED
 
-    @property
-    def round_trip(self) -> float:
-        """The seconds to the server or proxy and back on an empty link, or 0 until they are measured."""
-        return self.receive_window.link.round_trip
-
-    @property
-    def horizon(self) -> float:
-        """The seconds of work that a consumer should have in flight, so that it never waits for the link."""
-        return self.receive_window.link.horizon
-
     def retire(self) -> None:
         """Stop accepting calls, and close the connection when the last open call ends."""
         self.draining = True
