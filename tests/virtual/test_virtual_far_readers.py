@@ -147,3 +147,36 @@ async def test_live_messages_overtake_backlogs_on_their_connection(cluster, wind
             await trio.sleep(0.7)
         await until(lambda: replay)
         assert replay[0] > 0.85 * rate
+
+
+@pytest.mark.parametrize(("round_trip", "mebibytes"), [("0.03", "2"), ("0.1", "4")])
+@scenario
+async def test_reader_and_publisher_of_one_client_get_most_of_the_link(cluster, round_trip, mebibytes):
+    rate, routes = int(mebibytes) * MIB, [("s1", "client"), ("client", "s1")]
+    await form_with_backlog(cluster, 11 * rate)
+    cluster.network.link("client", ["s1"], float(round_trip), rate)
+
+    async def publish():
+        async with client.publisher(LIVE) as publisher:
+            while True:
+                await publisher.send(VALUE)
+
+    async def used(seconds):
+        before = cluster.network.carried.copy()
+        await trio.sleep(seconds)
+        fractions = [(cluster.network.carried[route] - before[route]) / seconds / rate for route in routes]
+        world.log(f"the download uses {fractions[0]:.0%} of the link, and the upload {fractions[1]:.0%}")
+        return fractions
+
+    async with (
+        cluster.client() as client,
+        reading(client, "subscription") as messages,
+        trio.open_nursery() as tasks,
+    ):
+        await read(messages, 2 * MIB)
+        tasks.start_soon(read, messages, 11 * rate)
+        tasks.start_soon(publish)
+        for _ in range(3):
+            assert (await used(1))[0] > 0.5
+        assert min(await used(6)) > 0.65
+        tasks.cancel_scope.cancel()

@@ -94,7 +94,8 @@ class ConnectionWindow:
     def _renew(self) -> bytes:
         size = self.link.size
         increment = size - self._credit
-        if increment * _UPDATES_PER_WINDOW < size:
+        # Beside a busy upload, credit that is withheld would leave more of the link unused.
+        if increment * _UPDATES_PER_WINDOW * (2 if self.link.has_rival else 1) < size:
             return b""
         self._credit = size
         return http2.window_update(0, increment)

@@ -41,14 +41,17 @@ class Probe:
 class SendWindow:
     """The unconfirmed bytes of one connection.
 
+    Args:
+        opposite: The window of what the connection receives, if it has one.
+
     Attributes:
         room: How many more bytes may be sent. It is negative if the window has been exceeded or has shrunk.
         spacing: The bytes from one probe to the next.
         bytes_until_probe: A probe is due when this is no longer positive.
     """
 
-    def __init__(self) -> None:
-        self._window = AdaptiveWindow(_MIN_BYTES, _MAX_BYTES, _MIN_BYTES)
+    def __init__(self, opposite: AdaptiveWindow | None = None) -> None:
+        self._window = AdaptiveWindow(_MIN_BYTES, _MAX_BYTES, _MIN_BYTES, opposite)
         self.room = self._limit = _FIRST_BYTES
         self.spacing = self.bytes_until_probe = _MIN_SPACING
         self._confirmed = 0

@@ -30,7 +30,7 @@ from liftbridge.client._connections.keepalive import Keepalive
 from liftbridge.client._connections.silence import MIN_UNANSWERED, ConnectionActivity, response_limit
 from liftbridge.client._connections.socket_errors import connect_error, is_tls, words
 from liftbridge.client._connections.transport import ByteTransport, SocketTransport, connect_socket
-from liftbridge.client._connections.uplink import Upload
+from liftbridge.client._connections.uplink import Uplink, Upload
 from liftbridge.client._util.background import current_clock, current_event_class, protected
 from liftbridge.client.errors import (
     DeadlineExceededError,
@@ -51,6 +51,7 @@ from liftbridge.protocol.http2 import Http2ConnectionFailure
 from liftbridge.protocol.http2_state import PeerSettings
 from liftbridge.protocol.http2_windows import CallWindow, ConnectionWindow
 from liftbridge.protocol.names import DELAYS_HEADER, SUBSCRIBE_METHODS
+from liftbridge.protocol.send_window import SendWindow
 from liftbridge.util.addresses import split_address
 from liftbridge.util.wakeup import Wakeup
 
@@ -98,7 +99,8 @@ class GrpcClientConnection:
         self._slot_freed = Wakeup()
         self._scope = anyio.CancelScope()
         self._activity = ConnectionActivity(self.now())
-        self.writer = FrameWriter(transport, self.peer, self._activity, options.write_buffer)
+        uplink = Uplink(SendWindow(opposite=self.receive_window.link))
+        self.writer = FrameWriter(transport, self.peer, self._activity, uplink, options.write_buffer)
         self._reader = FrameReader(self, self._calls, self._activity, credentials)
         self.keepalive = Keepalive(address, options, self.peer, self.writer, self._calls, self._activity)
         self._deadlines = CallDeadlines(self._calls)

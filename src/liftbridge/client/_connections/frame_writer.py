@@ -26,11 +26,16 @@ class FrameWriter:
     """
 
     def __init__(
-        self, transport: ByteTransport, peer: PeerSettings, activity: ConnectionActivity, max_unsent: int
+        self,
+        transport: ByteTransport,
+        peer: PeerSettings,
+        activity: ConnectionActivity,
+        uplink: Uplink,
+        max_unsent: int,
     ) -> None:
         self.window = http2.DEFAULT_WINDOW
         self.unblocked = Wakeup()
-        self.uplink = Uplink()
+        self.uplink = uplink
         self._transport = transport
         self._peer = peer
         self._activity = activity

@@ -37,8 +37,8 @@ class _Turn:
 class Uplink:
     """The probes of one connection, and the calls that wait for their answers."""
 
-    def __init__(self) -> None:
-        self.window = SendWindow()
+    def __init__(self, window: SendWindow) -> None:
+        self.window = window
         self.last_probe = Probe(0, -math.inf, answered_at=-math.inf)
         self.answered_at = -math.inf
         self._turns: dict[int, _Turn] = {}  # by call id
