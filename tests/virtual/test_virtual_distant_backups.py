@@ -18,6 +18,7 @@ from liftbridge.backup.copy import copy_stream
 from liftbridge.backup.export import StreamExporter
 from liftbridge.backup.plan import RestoreOptions
 from liftbridge.backup.restore import StreamRestorer
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.restoring.handler import TURN_TIMEOUT, RestoreHandler
 from liftbridge.client import AckPolicy, StatusCode
 from liftbridge.proto import api_pb2, backup_pb2
@@ -54,10 +55,10 @@ def messages_in(blocks):
     return [(each.messages.partition, message) for each in blocks for message in each.messages.messages]
 
 
-def backup_of(megabytes, replicas=1):
-    """Return the blocks of a stream with one partition, without the cost of publishing them."""
+def backup_of(megabytes, replicas=1, partitions=1):
+    """Return the blocks of a stream with messages in its first partition, without publishing them."""
     definition = api_pb2.CreateStreamRequest(
-        name=STREAM, subject=STREAM, partitions=1, replicationFactor=replicas
+        name=STREAM, subject=STREAM, partitions=partitions, replicationFactor=replicas
     )
     count = int(megabytes * 1e6) // MESSAGE_BYTES
     value = random.Random(0).randbytes(MESSAGE_BYTES)
@@ -72,6 +73,7 @@ def backup_of(megabytes, replicas=1):
             for first in range(0, count, 64)
         ),
         backup_pb2.Block(partition_end={"stream": STREAM, "next_offset": count}),
+        *(backup_pb2.Block(partition_end={"stream": STREAM, "partition": n}) for n in range(1, partitions)),
         backup_pb2.Block(end={}),
     ]
 
@@ -262,6 +264,24 @@ async def test_a_restore_keeps_its_order_when_the_leader_changes(cluster, route,
         assert victim != "s3"
         getattr(cluster, fault)(victim)
     await check_restored(cluster, blocks, "s3")
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+@pytest.mark.parametrize("victim", ["s1", "s2", "s3"])
+@scenario
+async def test_a_restore_waits_for_the_successor_of_a_leader_that_fails_at_once(cluster, victim, fault):
+    await form_quiet(cluster)
+    cluster.network.delay("s1", ["s2", "s3"], 0.005)
+    cluster.network.delay("s2", ["s3"], 0.005)
+    blocks = backup_of(0.1, replicas=3, partitions=3)
+    async with cluster.client() as client, trio.open_nursery() as tasks:
+        tasks.start_soon(restore, client, blocks)
+        with cluster.inside(victim) as services:
+            controller = services[ClusterService].controller
+        while STREAM not in controller.state.streams:
+            await trio.sleep(0.001)
+        getattr(cluster, fault)(victim)
+    await check_restored(cluster, blocks, *(name for name in cluster.names if name != victim))
 
 
 @scenario

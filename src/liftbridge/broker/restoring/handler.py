@@ -80,6 +80,7 @@ from liftbridge.stream_state.description import (
 from liftbridge.stream_state.kinds import KINDS, ConsumerStateStoreSet, without_ordered_queues
 from liftbridge.stream_state.messages import MAX_OFFSET_GAP
 from liftbridge.stream_state.state import import_state, read_page
+from liftbridge.util.backoff import ExponentialBackoff
 
 # How long the creation of a stream waits for the leaders.
 LEADER_TIMEOUT = 10.0
@@ -260,21 +261,28 @@ class RestoreHandler:
                 await self._controller.change(lambda state: closing)
             else:
                 await self._pausing.set_readonly(stream.name, (), readonly=True)
-            with trio.move_on_after(LEADER_TIMEOUT):
-                await self._readiness.wait(self._controller.state.stream(stream.name))
-            described = await self._describer.describe(
-                cluster_pb2.DescribeStreamsRequest(streams=[stream.name])
-            )
-            ends = [offset for each in described.streams for offset in each.next]
-            if len(ends) < len(stream.partitions) or -1 in ends:
-                name = shown(stream.name)
-                text = f"partitions of stream {name} have no leader; see `liftbridge cluster status`"
-                raise MetadataError(Reason.INTERNAL, text)  # noqa: TRY301
-            return not any(ends)
+            return not any(await self._fetch_ends(stream.name))
         except BaseException:
             with trio.CancelScope(shield=True), trio.move_on_after(LEADER_TIMEOUT):
                 await self._delete(stream)
             raise
+
+    async def _fetch_ends(self, name: str) -> list[int]:
+        """Return the next offsets of a new stream. A leader that has just failed gets time to be replaced."""
+        deadline = trio.current_time() + LEADER_TIMEOUT
+        backoff = ExponentialBackoff(0.1, 1.0)
+        while True:
+            stream = self._controller.state.stream(name)
+            with trio.move_on_at(deadline):
+                await self._readiness.wait(stream)
+            described = await self._describer.describe(cluster_pb2.DescribeStreamsRequest(streams=[name]))
+            ends = [offset for each in described.streams for offset in each.next]
+            if len(ends) == len(stream.partitions) and -1 not in ends:
+                return ends
+            if trio.current_time() >= deadline:
+                text = f"partitions of stream {shown(name)} have no leader; see `liftbridge cluster status`"
+                raise MetadataError(Reason.INTERNAL, text)
+            await trio.sleep(backoff.next_delay())
 
     async def _delete(self, stream: StreamRecord) -> None:
         current = self._controller.state.streams.get(stream.name)
