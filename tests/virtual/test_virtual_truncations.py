@@ -95,6 +95,26 @@ async def test_fenced_leader_reports_its_tail(cluster, fault):
 
 
 @scenario
+async def test_tail_of_a_replicated_stream_is_not_called_acked(cluster):
+    await form_quiet(cluster)
+    async with cluster.client() as client:
+        await client.create_stream(STREAM, durability="replicated")
+    await choose_leader(cluster, "s1", STREAM)
+    await send_all("s1", [b"committed"] * 2, STREAM)
+    cluster.network.cut("s1", "s2", "s3")
+    with trio.move_on_after(1) as waited:
+        await send("s1", b"never acked", timeout=60, ackPolicy=api_pb2.LEADER)
+    assert waited.cancelled_caught
+    cluster.kill("s1")
+    await trio.sleep(10)
+    cluster.network.heal()
+    await start(cluster, "s1")
+    await wait_isr(cluster)
+    (problem,) = await reported(cluster, "s1")
+    assert "none was acked" in problem.reason
+
+
+@scenario
 async def test_status_lists_few_of_many_truncations(cluster):
     await lose_tails(cluster, [STREAM, *(f"more-{number}" for number in range(MAX_LISTED + 1))], "killed")
     *listed, rest = await reported(cluster, "s1")

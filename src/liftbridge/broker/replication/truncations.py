@@ -50,11 +50,15 @@ class _LostMessages:
     loss: TruncationLoss
     kept: Path
     time: float
+    acks_wait_for_commit: bool
 
     @property
     def problem(self) -> ServerProblem:
         if self.loss.committed:
             why = f"An unclean election has given up {self.loss.committed} of them that were committed"
+        elif self.acks_wait_for_commit:
+            # The metadata does not say since when the stream has been replicated, so this is still reported.
+            why = "They were not committed, so none was acked unless the stream has just become replicated"
         else:
             why = "An earlier leader has stored them, and may have acked them"
         return ServerProblem(
@@ -88,7 +92,8 @@ class TruncationReporter:
                 logger.info(KEPT_ASIDE, partition, "the truncated messages", kept)
             await trio.to_thread.run_sync(cut, action.offset)
             return
-        lost = _LostMessages(str(partition), leader, action.offset, action.loss, kept, trio.current_time())
+        now, is_replicated = trio.current_time(), partition.stream.settings.is_replicated
+        lost = _LostMessages(str(partition), leader, action.offset, action.loss, kept, now, is_replicated)
         logger.log(logging.ERROR if action.loss.committed else logging.WARNING, "%s. %s", text, lost.problem)
         try:
             await trio.to_thread.run_sync(cut, action.offset)
