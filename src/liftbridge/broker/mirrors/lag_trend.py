@@ -16,7 +16,6 @@ from dataclasses import dataclass
 
 from liftbridge.broker.mirrors.errors import MirrorError
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
-from liftbridge.util.formatting import counted
 
 # A partition is behind if it lacks messages that its source had this long ago.
 BEHIND_SECONDS = 5.0
@@ -108,8 +107,7 @@ class LagTrend:
             )
         reason = (
             f"mirror {self._name} stays behind source {self._source}, because {cause}: it copies "
-            f"{copied:.0f} a second while the source gets {added:.0f}, and lacks "
-            f"{counted(last.lag, 'offset')}"
+            f"{copied:.0f} a second while the source gets {added:.0f}"
         )
         return MirrorError(PartitionProblemCause.MIRROR_BEHIND, reason, advice).problem
 
