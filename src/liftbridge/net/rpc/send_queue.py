@@ -36,7 +36,10 @@ _SMALL_RESPONSE = 128 * KIB  # half of what a subscription with a backlog reads 
 _SMALL_WEIGHT = 32
 
 _MIN_UNSENT = 16 * KIB
-_MAX_UNSENT = 1 * MIB
+_FIRST_UNSENT = 1 * MIB  # only a measured rate raises the limit above this
+_MAX_UNSENT = (
+    8 * MIB
+)  # more than a kernel buffers, so that the fastest links do not wake the server more often
 _UNSENT_SECONDS = 0.025  # enough that the socket does not run dry while a busy server does other work
 _RATE_SECONDS = 0.1  # the period over which the socket's rate is averaged
 _LIMITS_BEFORE_GROWTH = 4
@@ -55,7 +58,7 @@ class UnsentLimit:
         self._counted = 0
         self._counted_at = -math.inf
         self._sent_without_waiting = 0
-        self._set(_MAX_UNSENT)
+        self._set(_FIRST_UNSENT)
 
     def adapt(self, now: float) -> None:
         """Adapt to what has been sent since the last call. The send buffer must just have been flushed."""
@@ -71,12 +74,12 @@ class UnsentLimit:
             wanted = max(_MIN_UNSENT, min(wanted, _MAX_UNSENT))
             if not limit / 2 < wanted < limit * 2:
                 self._set(wanted)
-        elif limit < _MAX_UNSENT:
+        elif limit < _FIRST_UNSENT:
             # The rate says nothing here: on a busy server, the limit itself can be what holds it down.
             self._sent_without_waiting += sent
             if self._sent_without_waiting >= _LIMITS_BEFORE_GROWTH * limit:
                 self._sent_without_waiting = 0
-                self._set(min(2 * limit, _MAX_UNSENT))
+                self._set(min(2 * limit, _FIRST_UNSENT))
 
     def lift(self) -> None:
         """Remove the limit. `adapt` must not be called afterwards."""
