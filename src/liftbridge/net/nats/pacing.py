@@ -98,7 +98,7 @@ class NatsPacer(NatsPacerBase):
 
     def mark(self, size: int) -> None:
         if (link := self._links.current) is not None:
-            self._detector.add_mark(link.ping(), size)
+            self._detector.mark(link.ping, size)
 
     def add(self, traffic: Traffic, stream: str, waiting: Waiting) -> None:
         """Queue publishes for the turn of their stream. The caller must limit them, as with `admits`."""
