@@ -58,3 +58,25 @@ def test_answer_without_a_probe_gives_no_room():
     room = window.room
     window.on_answer(0)
     assert window.room == room
+
+
+@pytest.mark.parametrize(("rate", "is_fast"), [(1e9, True), (4e6, False)])
+def test_bursts_show_whether_a_local_link_is_fast(rate, is_fast):
+    """Both links carry 2 MB/s on average, in bursts of 200 KB."""
+    link = Link(0.0002)
+    window = link.window
+    for number in range(20):
+        link.now = link.free_at = number * 0.1
+        rest = 200_000
+        while rest or link.answers:
+            while (size := min(window.room, window.bytes_until_probe, rest)) > 0:
+                window.on_sent(size)
+                rest -= size
+                link.free_at = max(link.free_at, link.now) + size / rate
+                if not window.bytes_until_probe:
+                    window.add_probe(link.now)
+                    link.answers.append(link.free_at + link.round_trip)
+            if link.answers:
+                link.now = link.answers.popleft()
+                window.on_answer(link.now)
+    assert window.max_rate > 30e6 if is_fast else window.max_rate < 2 * rate

@@ -4,7 +4,8 @@ A window holds what the link delivers within its *horizon*, which is two round t
 One round trip fills the link. The second lets the window discover a higher rate, and is the delay that it
 adds to whatever shares the link. gRPC and BBR size their windows in a similar way.
 
-- The window grows as soon as more than its size has been delivered within the horizon.
+- The window grows as soon as more than its size has been delivered within the horizon. A burst on a local
+  network proves a higher rate than its average, and the window may then hold that rate for the allowance.
 - It shrinks only if a probe, which queues with the data, takes longer than the horizon. A link that is idle
   or little used therefore keeps its window.
 - The round trip is that of the fastest probe. A full window keeps a queue on the link, which hides changes of
@@ -32,6 +33,8 @@ MIN_BYTES = 32 * 1024
 # Added to the horizon for the time that busy processes need to get their turn. On a local network, this is
 # nearly all of the horizon. It is also the shortest interval between probes.
 _ALLOWANCE_SECONDS = 0.025
+_MIN_BURST_BYTES = 64 * 1024  # a traffic shaper may pass less than this at any rate
+_MIN_BURST_SECONDS = 0.001
 _MARKS_PER_HORIZON = 16
 _LATE_RATIO = 1.25  # of the horizon, which is what the probes of a full window take
 _DRAIN_INTERVAL = 10.0  # seconds of probes that have met a queue
@@ -117,6 +120,12 @@ class AdaptiveWindow:
         self._delivered += amount
         if (recent := self._delivered - marks[0][1]) > self._size:
             self._size = min(recent, self._maximum)
+
+    def on_burst(self, size: int, seconds: float) -> None:
+        """Report that `size` bytes were written and also confirmed within `seconds`."""
+        if size >= _MIN_BURST_BYTES:
+            rate = size / max(seconds, _MIN_BURST_SECONDS)
+            self._size = max(self._size, self._clamp(int(rate * _ALLOWANCE_SECONDS)))
 
     def on_idle_round_trip(self, seconds: float) -> None:
         """Report a round trip that was measured without a probe, such as that of a handshake."""

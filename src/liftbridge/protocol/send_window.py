@@ -56,6 +56,8 @@ class SendWindow:
         self.spacing = self.bytes_until_probe = _MIN_SPACING
         self._confirmed = 0
         self._unanswered: deque[Probe] = deque()
+        # When the last answered probes were written, and how much had been sent before them.
+        self._answered: deque[tuple[float, int]] = deque(maxlen=_PROBES_PER_WINDOW)
 
     @property
     def awaits_answer(self) -> bool:
@@ -91,6 +93,9 @@ class SendWindow:
         window.on_delivered(probe.size, now)
         if probe.is_timed:
             window.end_probe(now)
+        for written_at, position in self._answered:
+            window.on_burst(self._confirmed - position, now - written_at)
+        self._answered.append((probe.written_at, self._confirmed))
         unprobed = self.spacing - self.bytes_until_probe
         # The next probe lies ahead and within the limit, even if the window has just shrunk.
         self.spacing = max(window.size // _PROBES_PER_WINDOW, _MIN_SPACING, unprobed + 1)
