@@ -1,7 +1,4 @@
-"""Tests and make targets named in documents exist, and so do documents named in code.
-
-The manual also stays within its word limit.
-"""
+"""Tests and make targets named in documents exist, and so do documents named in code."""
 
 import functools
 import re

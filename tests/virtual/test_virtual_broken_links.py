@@ -26,6 +26,7 @@ from virtual_cluster.steps import (
 )
 from virtual_cluster.world import world
 
+from liftbridge.broker.peers.link_limits import REACHABILITY_INTERVAL
 from liftbridge.proto import api_pb2
 
 # One broken link.
@@ -110,7 +111,8 @@ async def test_broken_link_pauses_acks_briefly_and_moves_no_leader(cluster, role
     began = world.now()
     async with publishing_through(leader, other):
         break_link(cluster, fault, leader, other)
-        await trio.sleep(MAX_PAUSE)
+        # If the leader had opened none of the links, none is lost, and only its periodic check notices.
+        await trio.sleep(MAX_PAUSE + (REACHABILITY_INTERVAL if fault == "reset-from-first" else 0))
         assert await unreachable_pairs(other) == {frozenset((leader, other))}
         await trio.sleep(10)  # followers report their leader after 15 s
         # A follower opens its link itself, so it does not matter whether it accepts connections.
