@@ -110,6 +110,8 @@ class ConnectionService(BaseServerService):
         )
         self.streams = connect(purpose="streams")
         self.acks = connect(purpose="acks")
+        # Acks cost so little that more marks would add a tenth to the processor time of a fast publisher.
+        self.acks.pacer.mark_interval = 0.1
         self.publishes = connect(purpose="publishes")
         self._to_nats = (self.streams, self.acks, self.publishes)
         for connection in self._to_nats:

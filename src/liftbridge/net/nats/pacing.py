@@ -74,9 +74,15 @@ class NatsPacer(NatsPacerBase):
 
     Writers pass their publishes to `add` if `is_active` is set. Otherwise they write them, and call
     `count_written`.
+
+    Attributes:
+        mark_interval: The least number of seconds between two marks (`stalls.py`).
     """
 
     def __init__(self, links: LinkSet, read_cycle: ReadCycle, log: logging.Logger) -> None:
+        self.mark_interval = 0.0
+        self._next_mark = -math.inf
+        self._unmarked = 0
         self._links = links
         self._read_cycle = read_cycle
         self._log = log
@@ -97,8 +103,13 @@ class NatsPacer(NatsPacerBase):
     # -- for writers
 
     def mark(self, size: int) -> None:
+        self._unmarked += size
+        if (now := trio.current_time()) < self._next_mark:
+            return
         if (link := self._links.current) is not None:
-            self._detector.mark(link.ping, size)
+            self._detector.add_mark(link.ping(), self._unmarked)
+        self._unmarked = 0
+        self._next_mark = now + self.mark_interval
 
     def add(self, traffic: Traffic, stream: str, waiting: Waiting) -> None:
         """Queue publishes for the turn of their stream. The caller must limit them, as with `admits`."""

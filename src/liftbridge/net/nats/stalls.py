@@ -2,8 +2,7 @@
 
 The writer marks the connection with a PING after every 512 KiB, which NATS answers when it gets there. The
 time to the oldest mark shows how fast NATS reads, and so reveals a stall early. Large messages pass a stall
-too fast for that, so the time to the newest mark has a limit as well. While NATS keeps up, a fast writer
-omits some marks, because each costs as much processor time as hundreds of messages.
+too fast for that, so the time to the newest mark has a limit as well.
 
 If a PONG is late, a PING on another connection tells a stall from a NATS server that is distant, paused or
 unreachable.
@@ -13,7 +12,6 @@ Tests: tests/virtual/test_virtual_slow_subscribers.py.
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 
@@ -24,9 +22,6 @@ from liftbridge.net.nats.subscriptions import PendingPing
 from liftbridge.util.wakeup import Wakeup
 
 MAX_QUEUE_SECONDS = 0.1  # beyond the time that a NATS server needs which is only busy
-# A mark is omitted if it would follow the previous one by less than both of these, and none is that old.
-MARK_SECONDS = 0.025
-MARK_BYTES = 2 << 20
 
 
 class StallDetector:
@@ -35,20 +30,11 @@ class StallDetector:
     def __init__(self) -> None:
         self._marks: deque[tuple[PendingPing, int]] = deque()  # with the bytes since the previous one
         self._has_marks = Wakeup()
-        self._unmarked = 0
-        self._marked_at = -math.inf
 
-    def mark(self, ping: Callable[[], PendingPing], size: int) -> None:
-        """Count `size` more written bytes, and send a PING behind them if one is due."""
-        self._unmarked += size
-        now = trio.current_time()
+    def add_mark(self, ping: PendingPing, size: int) -> None:
         self._forget_answered()
-        since = self._marks[0][0].sent_at if self._marks else self._marked_at
-        if self._unmarked >= MARK_BYTES or now >= since + MARK_SECONDS:
-            self._marks.append((ping(), size))  # the bytes of omitted marks count as read
-            self._unmarked = 0
-            self._marked_at = now
-            self._has_marks.wake()
+        self._marks.append((ping, size))
+        self._has_marks.wake()
 
     def _forget_answered(self) -> None:
         while self._marks and self._marks[0][0].answered.is_set():
