@@ -115,6 +115,27 @@ async def test_tail_of_a_replicated_stream_is_not_called_acked(cluster):
 
 
 @scenario
+async def test_tail_of_a_replicated_stream_may_have_been_acked_before_an_unclean_election(cluster):
+    await form_quiet(cluster, size=5)
+    async with cluster.client() as client:
+        await client.create_stream(STREAM, durability="replicated")
+    await reassign("s1", ["s1", "s2", "s3"])
+    await choose_leader(cluster, "s1", STREAM)
+    await send_all("s1", [b"on all servers"], STREAM)
+    await stop(cluster, "s3")
+    await wait_isr(cluster, "s1", "s2")
+    await send("s1", b"was acked", ackPolicy=api_pb2.ALL)
+    cluster.kill("s1")
+    cluster.kill("s2")  # before it has recorded the commit
+    await start(cluster, "s3")
+    await trio.sleep(30)
+    await rpc("s3", "ElectLeaders", stream=STREAM, unclean=True)
+    await start(cluster, "s1", "s2")
+    await wait_isr(cluster, "s1", "s2", "s3")
+    assert re.search("has lost 1 message from offset 1 on.*may have acked them", log_of("s2"))
+
+
+@scenario
 async def test_status_lists_few_of_many_truncations(cluster):
     await lose_tails(cluster, [STREAM, *(f"more-{number}" for number in range(MAX_LISTED + 1))], "killed")
     *listed, rest = await reported(cluster, "s1")

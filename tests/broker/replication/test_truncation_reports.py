@@ -13,7 +13,9 @@ from liftbridge.core.replication.verdict import TruncationLoss
 def replica(kept, cut=lambda offset: offset):
     truncation = SimpleNamespace(set_aside=lambda _: kept, truncate=cut, begin_at=cut)
     log = SimpleNamespace(next_offset=9, last_epoch=3, truncation=truncation)
-    return SimpleNamespace(log=log, metadata=SimpleNamespace(leader_epoch=5), last_transfer=(0, 0))
+    metadata = SimpleNamespace(leader_epoch=5, unclean_epoch=0)
+    stream = SimpleNamespace(settings=SimpleNamespace(is_replicated=False))
+    return SimpleNamespace(log=log, metadata=metadata, stream=stream, last_transfer=(0, 0))
 
 
 async def test_loss_is_shown_for_a_limited_time(mock_clock):

@@ -27,7 +27,7 @@ import trio
 from liftbridge.broker.replication.replica import KEPT_ASIDE, ReplicatedLog
 from liftbridge.broker.services import ServerProblem
 from liftbridge.core.replication.follower import ResetLogAction, TruncateLogAction
-from liftbridge.core.replication.verdict import TruncationLoss
+from liftbridge.core.replication.verdict import TruncationLoss, is_abandoned
 from liftbridge.log import KEPT_DAYS
 from liftbridge.util.formatting import counted
 from liftbridge.util.prometheus import MetricFamilies
@@ -50,17 +50,17 @@ class _LostMessages:
     loss: TruncationLoss
     kept: Path
     time: float
-    acks_wait_for_commit: bool
+    may_be_acked: bool
 
     @property
     def problem(self) -> ServerProblem:
         if self.loss.committed:
             why = f"An unclean election has given up {self.loss.committed} of them that were committed"
-        elif self.acks_wait_for_commit:
+        elif self.may_be_acked:
+            why = "An earlier leader has stored them, and may have acked them"
+        else:
             # The metadata does not say since when the stream has been replicated, so this is still reported.
             why = "They were not committed, so none was acked unless the stream has just become replicated"
-        else:
-            why = "An earlier leader has stored them, and may have acked them"
         return ServerProblem(
             CAUSE,
             f"{self.partition} has lost {counted(sum(self.loss), 'message')} from offset {self.offset} on, "
@@ -92,8 +92,11 @@ class TruncationReporter:
                 logger.info(KEPT_ASIDE, partition, "the truncated messages", kept)
             await trio.to_thread.run_sync(cut, action.offset)
             return
-        now, is_replicated = trio.current_time(), partition.stream.settings.is_replicated
-        lost = _LostMessages(str(partition), leader, action.offset, action.loss, kept, now, is_replicated)
+        # A replica learns of a commit late, so an unclean election may have given up a tail that was acked.
+        follows_unclean_election = is_abandoned(log, partition.metadata.unclean_epoch)
+        may_be_acked = follows_unclean_election or not partition.stream.settings.is_replicated
+        now = trio.current_time()
+        lost = _LostMessages(str(partition), leader, action.offset, action.loss, kept, now, may_be_acked)
         logger.log(logging.ERROR if action.loss.committed else logging.WARNING, "%s. %s", text, lost.problem)
         try:
             await trio.to_thread.run_sync(cut, action.offset)
