@@ -37,6 +37,9 @@ from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
 MAX_LISTED_GAPS = 5
+# Seconds between the PINGs that detect stalled acks. Without a limit, they add about 10% to the CPU time
+# that the server spends on a fast NATS publisher.
+_ACK_MARK_INTERVAL = 0.1
 
 logger = logging.getLogger("liftbridge")
 
@@ -110,8 +113,7 @@ class ConnectionService(BaseServerService):
         )
         self.streams = connect(purpose="streams")
         self.acks = connect(purpose="acks")
-        # Acks cost so little that more marks would add a tenth to the processor time of a fast publisher.
-        self.acks.pacer.mark_interval = 0.1
+        self.acks.pacer.mark_interval = _ACK_MARK_INTERVAL
         self.publishes = connect(purpose="publishes")
         self._to_nats = (self.streams, self.acks, self.publishes)
         for connection in self._to_nats:

@@ -37,9 +37,8 @@ _SMALL_WEIGHT = 32
 
 _MIN_UNSENT = 16 * KIB
 _FIRST_UNSENT = 1 * MIB  # only a measured rate raises the limit above this
-_MAX_UNSENT = (
-    8 * MIB
-)  # more than a kernel buffers, so that the fastest links do not wake the server more often
+# More than the kernel buffers by default, so that the limit causes no extra wakeups on the fastest links.
+_MAX_UNSENT = 8 * MIB
 _UNSENT_SECONDS = 0.025  # enough that the socket does not run dry while a busy server does other work
 _RATE_SECONDS = 0.1  # the period over which the socket's rate is averaged
 _LIMITS_BEFORE_GROWTH = 4
