@@ -158,7 +158,8 @@ async def test_cancelled_start_leaves_no_process(tmp_path: Path) -> None:
 async def test_dead_embedded_server_is_restarted_on_the_same_port(
     nursery: trio.Nursery, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    nats = make(tmp_path / "run")
+    # The kernel could give a port of its own choice to another test while the server is down.
+    nats = make(tmp_path / "run", port=free_port())
     url = await nursery.start(nats.run)
     for count in (1, 2):
         first = nats.pid
