@@ -149,6 +149,30 @@ async def test_live_messages_overtake_backlogs_on_their_connection(cluster, wind
         assert replay[0] > 0.85 * rate
 
 
+@pytest.mark.parametrize("window", ["adaptive", "unlimited"])
+@scenario
+async def test_live_messages_overtake_a_backlog_again_after_the_link_has_become_narrow(cluster, window):
+    round_trip, rate = 0.03, 2 * MIB
+    await form_with_backlog(cluster, 48 * MIB)
+    cluster.network.link("client", ["s1"], round_trip, 50 * rate)
+    async with (
+        cluster.client(**{"stream_window": 1 << 30} if window == "unlimited" else {}) as client,
+        near_client(cluster) as publisher,
+        client.subscribe(LIVE) as live,
+        reading(client, "subscription") as messages,
+        trio.open_nursery() as tasks,
+    ):
+        await read(messages, 16 * MIB)
+        cluster.network.link("client", ["s1"], round_trip, rate)
+        await read(messages, 16 * MIB)  # more than was in flight on the wide link
+        tasks.start_soon(read, messages, 8 * MIB)
+        for _ in range(4):
+            await trio.sleep(0.5)
+            with trio.fail_after(0.1 + 5 * round_trip + (MIB / 2 / rate if window == "unlimited" else 0)):
+                await publisher.publish(LIVE, b"live")
+                await anext(live)
+
+
 @pytest.mark.parametrize(("round_trip", "mebibytes"), [("0.03", "2"), ("0.1", "4")])
 @scenario
 async def test_reader_and_publisher_of_one_client_get_most_of_the_link(cluster, round_trip, mebibytes):
