@@ -253,3 +253,12 @@ def draw_case(choices):
 async def test_bulk_work_yields_to_live_messages(cluster, work, milliseconds, megabits):
     async with AsyncExitStack() as stack:
         await getattr(Trial(cluster, stack, int(milliseconds) / 1e3, int(megabits) * 1e6 / 8), work)()
+
+
+@scenario
+async def test_publisher_that_moves_to_the_leader_takes_no_commit_for_each_partition(cluster):
+    """It holds back its messages until it has the acks of the server that it used first."""
+    async with AsyncExitStack() as stack:
+        trial = Trial(cluster, stack, 0.14, 20e6 / 8)
+        trial.partitions, trial.value_bytes = 24, 1000
+        await trial.follower()

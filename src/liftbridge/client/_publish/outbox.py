@@ -2,7 +2,7 @@
 
 Invariants:
 - Each message is in exactly one place: `unsent`, `in_flight`, or its partition's send queue.
-- Messages that must be resent return to the front of `unsent`, in the order in which they were sent.
+- Messages that must be resent return to the front of `unsent`, and those of a partition keep their order.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import chain
+from operator import itemgetter
 
 from liftbridge.client._publish.fire_and_forget import FireAndForgetTracker
 from liftbridge.client._publish.future import BatchAcks, PublishFuture, UnawaitedFailures
@@ -124,10 +125,16 @@ class Outbox:
             for future in [future for future in self.in_flight.values() if future.partition in unsettled]:
                 future.may_be_stored |= not future.refused
                 unsettled[future.partition].append(self.in_flight.pop(future.correlation_id))
+        resumed = []
         for partition, futures in unsettled.items():
             queue = self.queues[partition]
             self.held -= len(queue.held)
-            self.unsent.extendleft(reversed(queue.restart(futures)))
+            resumed.append(queue.restart(futures))
+        # The partitions alternate. A server stops reading a call while one partition has too much in flight,
+        # so sending one partition after the other would take a commit for each.
+        ranked = [(rank, future) for futures in resumed for rank, future in enumerate(futures)]
+        ranked.sort(key=itemgetter(0))
+        self.unsent.extendleft(future for _, future in reversed(ranked))
         self.moving.difference_update(partitions)
         self.work.wake()
         self.settled.wake()  # a large message may be waiting until nothing is in flight
