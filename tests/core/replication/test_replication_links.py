@@ -132,6 +132,19 @@ def test_partition_that_sends_little_goes_ahead_of_a_burst_after_a_pause():
     assert take_turns(link, 51) == ["live", *range(50)]
 
 
+def test_several_small_messages_go_ahead_of_the_same_burst():
+    link = CreditScheduler(1_000_000, 10)
+    link.offer("live")
+    link.sent(link.next()[0], 1, more=False)
+    for key in range(50):
+        link.offer(key)
+    for _ in range(5):
+        take_turns(link, 5)
+        link.offer("live")
+        assert link.next() == ("live", 10)
+        link.sent("live", 1, more=False)
+
+
 def test_backlog_gets_an_eighth_of_a_busy_link_and_all_of_an_idle_one():
     link = CreditScheduler(1_000_000, 10)
     link.offer(BACKLOG)

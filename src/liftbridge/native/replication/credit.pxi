@@ -6,8 +6,9 @@
 #
 # Partitions are scheduled by start-time fair queueing. The bytes that a partition sends move its next turn back by as
 # much, so one that has sent little is ahead of all that are busy. After a pause, a publisher can make many partitions
-# busy at once, with the same start. Among those, the one whose previous turn was the smallest goes first. The replicas
-# that are out of sync have their turns together, as BACKLOG, however many they are.
+# busy at once, with the same start. Among those, the one whose previous turn was the smallest goes first. Half a
+# quantum moves no turn back, or a partition's second small message would wait for all of them. The replicas that are
+# out of sync have their turns together, as BACKLOG, however many they are.
 #
 # A batch that is large for the window is sent in pieces, between which other partitions have their turns. Both ends
 # hold it in memory meanwhile, so a link splits one batch at a time.
@@ -45,7 +46,7 @@ cdef class CreditScheduler:
     cdef list heap  # of (start, previous size, number of the offer, partition); obsolete unless it is in `queued`
     cdef dict queued  # the entries of `heap`, by partition
     cdef OrderedKeys deferred  # the partitions that wait until there is no `splitter`
-    cdef dict ends  # the earliest start of each partition's next turn, since the link was last idle
+    cdef dict ends  # where each partition's latest turn has ended, since the link was last idle
     cdef dict sizes  # the bytes of each partition's latest turn that had any
     cdef int64_t start  # of the latest turn, in bytes
     cdef int64_t offers
@@ -88,7 +89,7 @@ cdef class CreditScheduler:
             self.has_backlog = True
         elif key not in self.queued and key not in self.deferred:
             self.offers += 1
-            start = max(self.start, <int64_t> self.ends.get(key, 0))
+            start = max(self.start, <int64_t> self.ends.get(key, 0) - self.quantum // 2)
             self.queued[key] = entry = start, self.sizes.get(key, INT64_MAX), self.offers, key
             heappush(self.heap, entry)
         return 0
@@ -153,7 +154,7 @@ cdef class CreditScheduler:
             self.has_backlog = False
             self.backlog_claim -= size * (BACKLOG_SHARE - 1)
         else:
-            self.ends[key] = self.start + size
+            self.ends[key] = max(self.start, <int64_t> self.ends.get(key, 0)) + size
             if size:
                 self.sizes[key] = size
             if self.has_backlog:
