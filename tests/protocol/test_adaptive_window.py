@@ -117,6 +117,20 @@ def test_windows_that_share_a_link_do_not_take_each_others_queue_for_distance():
     assert longest < 2 * few_round_trips(link)
 
 
+def test_data_that_was_granted_before_a_drain_is_not_taken_for_distance():
+    window = AdaptiveWindow(MIB, MAXIMUM)
+    window.on_idle_round_trip(0.01)
+    now = 0.0
+    for ahead in (*[200_000] * 6, 70_000, 20_000):
+        window.begin_probe(now)
+        for _ in range(20):
+            now += (0.01 + ahead / 1.25e6) / 20
+            window.on_delivered(ahead // 20, now)
+        window.end_probe(now)
+    assert window.round_trip == 0.01
+    assert window.size > MIN_BYTES
+
+
 def test_pause_of_a_process_costs_only_a_few_round_trips():
     link = Link(0.1, 50e6)
     link.run(3)

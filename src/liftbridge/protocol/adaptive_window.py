@@ -44,6 +44,10 @@ _DRAINING_DIVISOR = 8
 _LIMITING_RATIO = 0.75
 # This many probes in a row must agree that the round trip has become longer, because one can be an outlier.
 _AGREEING_PROBES = 3
+# A window cannot take back what it has granted, so a drain goes on while more than this ratio of the drained
+# window is ahead of its probes. Large messages can always exceed it, which is why the probes are limited.
+_DRAINED_RATIO = 1.25
+_MAX_DRAINING_PROBES = 8
 
 # The following values are for rivals, whose confirmations arrive in bursts. They come from the model in
 # tests/protocol/test_paired_windows.py.
@@ -164,7 +168,7 @@ class AdaptiveWindow:
         self._take_turns(seconds, now)
         is_light = ahead <= self._light_amount
         if self._is_draining or (is_light and not is_crossed):
-            self._on_unqueued_probe(seconds)
+            self._on_unqueued_probe(seconds, is_drained=is_light or ahead <= _DRAINED_RATIO * self.size)
             return
         self._unqueued_probes.clear()
         if is_light:
@@ -228,9 +232,9 @@ class AdaptiveWindow:
         self._drop_old_marks(now)
         return self._delivered - self._marks[0][1] if self._marks else 0
 
-    def _on_unqueued_probe(self, seconds: float) -> None:
+    def _on_unqueued_probe(self, seconds: float, *, is_drained: bool) -> None:
         self._unqueued_probes.append(seconds)
-        if len(self._unqueued_probes) < _AGREEING_PROBES:
+        if len(self._unqueued_probes) < (_AGREEING_PROBES if is_drained else _MAX_DRAINING_PROBES):
             return
         fastest = min(self._unqueued_probes)
         for window in filter(None, (self, self._rival)):
