@@ -54,7 +54,7 @@ _MAX_DRAINING_PROBES = 8
 _RIVAL_DELAY_RATIO = 1.75  # of the horizon, which is what a probe takes behind the bursts of both directions
 _SENDER_FRACTION = 0.7  # of the window, because the bursts make a sender overestimate its rate
 _YIELDING_FRACTION = 0.5  # of the window, which leaves no queue
-_YIELDING_HORIZONS = 2  # after the last growth of the rival
+_YIELDING_HORIZONS = 2  # after the queue has drained, and after the last growth of the rival
 _HORIZONS_BETWEEN_YIELDS = 40
 _GROWTH_RATIO = 1.1  # a smaller growth is noise
 
@@ -176,7 +176,7 @@ class AdaptiveWindow:
         expected = self.horizon * (1 if self._rival is None else _RIVAL_DELAY_RATIO)
         if seconds > expected:
             self._shrink(ahead / seconds, now)
-            if self._rival is not None:
+            if self._rival is not None and not self._rival._is_yielding:
                 self._rival._turn_ends = -math.inf  # the queue may have been the rival's
         if seconds > _LIMITING_RATIO * self.horizon:
             self._queued_seconds += seconds
@@ -218,7 +218,7 @@ class AdaptiveWindow:
         if is_needed:
             self._is_yielding = True
             self._rival_size = rival._size
-            self._turn_ends = now + _YIELDING_HORIZONS * self.horizon
+            self._turn_ends = now + probe_seconds + _YIELDING_HORIZONS * self.horizon
         elif self._is_yielding and now >= self._turn_ends:
             self._is_yielding = False
             self._turn_ends = now + _HORIZONS_BETWEEN_YIELDS * self.horizon
