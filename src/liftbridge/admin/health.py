@@ -21,7 +21,7 @@ from liftbridge.admin.command_line import CommandLine, switch
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.formatting import listed, plain
 from liftbridge.admin.upgrade import describe_upgrade, describe_versions
-from liftbridge.protocol.names import SILENT_CAUSE
+from liftbridge.protocol.names import NOT_JOINED_CAUSE, SILENT_CAUSE
 from liftbridge.util.formatting import counted
 
 if TYPE_CHECKING:
@@ -150,7 +150,7 @@ def _down_servers(status: ClusterStatus) -> Iterator[HealthFinding]:
 def _server_problems(status: ClusterStatus) -> Iterator[HealthFinding]:
     causes = {broker.id: {each.cause for each in broker.problems} for broker in status.brokers}
     silent = [server for server, own in causes.items() if SILENT_CAUSE in own]
-    affected = [server for server, own in causes.items() if own - {SILENT_CAUSE}]
+    affected = [server for server, own in causes.items() if own - {SILENT_CAUSE, NOT_JOINED_CAUSE}]
     by_text: dict[tuple[str, str], dict[str, Problem]] = defaultdict(dict)
     for broker in status.brokers:
         for problem in broker.problems:
@@ -160,6 +160,8 @@ def _server_problems(status: ClusterStatus) -> Iterator[HealthFinding]:
         problems = list(by_server.values())
         if cause == SILENT_CAUSE:
             summary = f"{listed(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
+        elif cause == NOT_JOINED_CAUSE:
+            summary = plain(problems[0].reason)
         else:
             summary = f"{listed(affected)} {'reports' if len(affected) == 1 else 'report'} problems"
         yield HealthFinding(

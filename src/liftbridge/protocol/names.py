@@ -25,6 +25,8 @@ STREAM_CREATED_HEADER = "liftbridge-stream-created"
 UNREACHABLE = "liftbridge-unreachable"
 # The cause of the problem that is reported for a server that does not respond.
 SILENT_CAUSE = "silent"
+# The cause of the problem that is reported for a bootstrap peer that has never joined the cluster.
+NOT_JOINED_CAUSE = "not_joined"
 
 ACTIVITY_STREAM = "__activity"
 CURSORS_STREAM = "__cursors"

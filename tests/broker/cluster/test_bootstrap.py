@@ -13,6 +13,7 @@ from liftbridge.broker.cluster.bootstrap import (
     WaitForClusterDecision,
     decide,
     find_cluster,
+    missing_peers,
 )
 from liftbridge.broker.cluster.discovery import ServerAnnouncement
 from liftbridge.broker.cluster.seeding import SeedElectionRunner
@@ -25,6 +26,7 @@ from liftbridge.broker.metadata.initial_journal import (
     expected_refill,
 )
 from liftbridge.broker.metadata.journal import MetadataJournal
+from liftbridge.core.metadata.recovery import successor_id
 
 ONE, OTHER = uuid.UUID(int=1), uuid.UUID(int=2)
 
@@ -240,3 +242,9 @@ def test_server_without_metadata_joins_only_its_own_cluster(data, has_manifest):
             create_initial_journal(data, decision)
     create_initial_journal(data, JoinClusterDecision(ONE, ("a",)))
     assert bool(expected_refill(data)) != has_manifest
+
+
+def test_recovered_cluster_misses_no_peers():
+    original = uuid.uuid4()
+    assert [each.peer for each in missing_peers("cab", ["a"], original)] == ["b", "c"]
+    assert not list(missing_peers("cab", ["a"], successor_id(original, uuid.uuid4())))

@@ -21,7 +21,7 @@ Invariants:
 from __future__ import annotations
 
 import uuid
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
@@ -31,7 +31,9 @@ from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, ServerAnnoun
 from liftbridge.broker.cluster.seeding import SeedElectionRunner
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import BootstrapError, JoinClusterDecision, NewClusterDecision
-from liftbridge.core.metadata.recovery import replaces
+from liftbridge.broker.services import ServerProblem
+from liftbridge.core.metadata.recovery import recoveries_of, replaces
+from liftbridge.protocol.names import NOT_JOINED_CAUSE
 
 # How long a new server looks for a cluster that it can join before it reports that the only cluster it has
 # found uses a different secret.
@@ -129,6 +131,25 @@ def decide(
         if first == own_id
         else WaitForClusterDecision(f"{first} has to bootstrap the cluster")
     )
+
+
+def missing_peers(
+    peers: Collection[str], registered: Collection[str], cluster_id: uuid.UUID | None
+) -> Iterator[ServerProblem]:
+    """Yield a problem for each bootstrap peer that has never joined.
+
+    The first server serves clients before the others have joined, and a stream that is created meanwhile may
+    get too few replicas. `registered` includes removed servers, which the configuration may still list.
+    """
+    if recoveries_of(cluster_id):
+        return  # a recovery erases the records of all other servers, so it is unknown which ones had joined
+    for peer in sorted(set(peers).difference(registered)):
+        yield ServerProblem(
+            NOT_JOINED_CAUSE,
+            f"{peer} of clustering.raft.bootstrap.peers has not joined the cluster",
+            f"start {peer} or check its log. If it is not meant to join, remove it from that setting",
+            peer=peer,
+        )
 
 
 async def find_cluster(

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import uuid
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -32,7 +32,7 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.feature_levels import first_release_with
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.protocol.names import SILENT_CAUSE
+from liftbridge.protocol.names import NOT_JOINED_CAUSE, SILENT_CAUSE
 
 # How long `Status` waits to catch up with the controller.
 REFRESH_TIMEOUT = 1.0
@@ -106,12 +106,8 @@ async def describe_cluster(
             hindrance=hindrance(broker.id, state.streams.values(), state.registry) if broker.removing else "",
         )
         if broker.id in health:
-            # If a server does not respond to us either, it is probably down. Omit the "unreachable" reports
-            # about it, which would suggest a misconfiguration.
             entry.problems.extend(
-                each
-                for each in health[broker.id].problems
-                if each.cause != "unreachable" or each.peer not in silent
+                each for each in health[broker.id].problems if _is_relevant(each, state, silent)
             )
             if broker.removing and not entry.hindrance:
                 entry.hindrance = next(
@@ -133,6 +129,15 @@ async def describe_cluster(
     _describe_problems(response, state, health, controller.broker)
     _describe_risks(response, state, brokers, health)
     return response
+
+
+def _is_relevant(problem: cluster_pb2.Problem, state: ClusterState, silent: Collection[str]) -> bool:
+    """Return whether a problem that a server reports belongs in the status."""
+    if problem.cause == NOT_JOINED_CAUSE:
+        return problem.peer not in state.brokers  # the reporting server may have older metadata
+    # If a server does not respond to us either, it is probably down. The "unreachable" reports about it would
+    # suggest a misconfiguration.
+    return problem.cause != "unreachable" or problem.peer not in silent
 
 
 def _describe_risks(

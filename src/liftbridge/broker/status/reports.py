@@ -16,6 +16,7 @@ from dataclasses import asdict
 
 from liftbridge import __version__
 from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.cluster.bootstrap import missing_peers
 from liftbridge.broker.cluster.live_servers import ask_members
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.datadir.service import StorageService
@@ -71,6 +72,9 @@ class HealthReportCollector:
         health.stored_bytes = progress.stored
         health.checked_bytes = progress.checked
         for each in self._services.problems():
+            health.problems.add(**asdict(each), broker=self._broker)
+        peers = self._services.config.clustering.raft_bootstrap_peers
+        for each in missing_peers(peers, self._state.brokers, self._services.data.cluster_id):
             health.problems.add(**asdict(each), broker=self._broker)
         if kept := self._replicas.remover.problem():
             health.problems.add(**asdict(kept), broker=self._broker, stores=True, reads=True)

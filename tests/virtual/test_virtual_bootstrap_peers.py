@@ -1,0 +1,48 @@
+"""The status of a cluster whose bootstrap peers have not all joined, or have left again."""
+
+import trio
+from virtual_cluster.calls import create, described, poll
+from virtual_cluster.commands import run_command
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.servers import QUIET, add, form_quiet, restart, start, wait_exit
+from virtual_cluster.steps import STREAM
+
+from liftbridge.admin.health import problems_of
+
+PEERS = {"clustering.raft.bootstrap.peers": ("s1", "s2", "s3"), "busy.polling": False}
+
+
+@scenario
+async def test_wait_ends_only_when_all_peers_have_joined(cluster):
+    """The others have heard of s3, which then stalls before it joins."""
+    cluster.configure(QUIET | PEERS)
+    for name in ("s1", "s2", "s3"):
+        add(cluster, name)
+    cluster.start("s1")
+    cluster.start("s3")
+    await trio.sleep(5)
+    cluster.pause("s3")
+    await start(cluster, "s2")
+    await cluster.wait_serving("s1")
+    async with cluster.client("s1") as client:
+        missing = ["s3 of clustering.raft.bootstrap.peers has not joined the cluster"]
+        await poll(client.cluster.status, lambda status: problems_of(status, past=False) == missing)
+
+    async def resume_later():
+        await trio.sleep(10)
+        cluster.resume("s3")
+
+    cluster.tasks.start_soon(resume_later)
+    output = await run_command("cluster status --wait", *cluster.addresses("s1"))
+    assert "All is well: 3 servers" in output
+    await create("s1", replicationFactor=-1)
+    assert len((await described("s1", STREAM)).replicas) == 3
+
+
+@scenario
+async def test_removed_peer_is_not_missing(cluster):
+    await form_quiet(cluster)
+    await run_command("cluster remove s3 --wait", *cluster.addresses("s1"))
+    await wait_exit(cluster, "s3")
+    await restart(cluster, "s2")
+    assert "All is well: 2 servers" in await run_command("cluster status --wait", *cluster.addresses("s2"))
