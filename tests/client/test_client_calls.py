@@ -431,7 +431,8 @@ def test_partitioner_chooses_the_partition(shared, backend):
                 futures = await publisher.send_batch(
                     [b"a", b"b", lc.Outgoing(b"c"), lc.Outgoing(b"d", partition=2)]
                 )
-            assert [(await future).partition for future in futures] == [0, 1, 2, 2]
+            first, *others = [(await future).partition for future in futures]
+            assert others == [(first + 1) % 3, (first + 2) % 3, 2]
             with pytest.raises(ValueError, match="3 partitions"):
                 await client.publish(name, b"", partitioner=lambda *_: 3)
 

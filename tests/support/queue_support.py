@@ -16,8 +16,8 @@ def filled(client: sync.Client, jobs: int = 0, partitions: int = 1, name: str = 
     """A new stream whose jobs have the values 0, 1, 2 ..., spread over its partitions."""
     name = name or fresh()
     client.create_stream(name, partitions=partitions, **settings)
-    with client.publisher(name, partitioner=sync.RoundRobin(), ack_policy=sync.AckPolicy.ALL) as publisher:
-        publisher.send_batch(b"%d" % number for number in range(jobs))
+    with client.publisher(name, ack_policy=sync.AckPolicy.ALL) as publisher:
+        publisher.send_batch(sync.Outgoing(b"%d" % each, partition=each % partitions) for each in range(jobs))
     return name
 
 

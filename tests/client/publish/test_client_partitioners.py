@@ -31,5 +31,10 @@ def test_any_key_maps_to_an_existing_partition(key, partitions):
 
 def test_round_robin_counts_per_stream():
     choose = RoundRobin()
-    assert [choose("a", b"", b"", 3) for _ in range(4)] == [0, 1, 2, 0]
-    assert choose("b", b"", b"", 3) == 0
+    first = choose("a", b"", b"", 3)
+    choose("b", b"", b"", 3)
+    assert [choose("a", b"", b"", 3) for _ in range(3)] == [(first + step) % 3 for step in (1, 2, 3)]
+
+
+def test_new_round_robin_partitioners_begin_at_all_partitions():
+    assert {RoundRobin()("a", b"", b"", 3) for _ in range(200)} == {0, 1, 2}

@@ -1,12 +1,12 @@
 """Chooses the partition of a message when the caller does not.
 
-Both partitioners work as in the official Go client. `by_key` uses the unsigned CRC-32 (IEEE) of the key
-modulo the number of partitions, so publishers in both languages send a key to the same partition.
+`by_key` works as in the official Go client. It uses the unsigned CRC-32 (IEEE) of the key modulo the number
+of partitions, so publishers in both languages send a key to the same partition.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+import secrets
 from contextlib import suppress
 from typing import Protocol
 
@@ -63,13 +63,17 @@ def by_key(stream: str, key: bytes, value: bytes, partitions: int) -> int:
 
 
 class RoundRobin:
-    """A partitioner that cycles through the partitions of each stream. Those without a leader are skipped."""
+    """A partitioner that cycles through the partitions of each stream. Those without a leader are skipped.
+
+    It begins at a random partition, so that programs which publish only a few messages use all of them.
+    """
 
     def __init__(self) -> None:
-        self._counts: defaultdict[str, int] = defaultdict(int)
+        self._counts: dict[str, int] = {}
 
     def __call__(self, stream: str, key: bytes, value: bytes, partitions: int) -> int:
-        count = self._counts[stream]
+        if (count := self._counts.get(stream)) is None:
+            count = secrets.randbelow(partitions)  # unlike `random`, this ignores the program's seed
         self._counts[stream] = count + 1
         return count % partitions
 
