@@ -9,10 +9,10 @@ from __future__ import annotations
 import ssl
 import zlib
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, overload
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 import anyio
 
@@ -23,7 +23,7 @@ from liftbridge.client._connections.call import NO_METADATA
 from liftbridge.client._connections.credentials import AuthTokenProvider, Token
 from liftbridge.client._connections.routing import RpcRouter, open_router
 from liftbridge.client._groups.consumer import Consumer
-from liftbridge.client._groups.ends import StreamEnds, fetch_ends
+from liftbridge.client._groups.ends import fetch_ends
 from liftbridge.client._groups.inbox import PartitionCallback
 from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
 from liftbridge.client._publish.partitioners import Partitioner
@@ -764,6 +764,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         on_assign: PartitionCallback | None = None,
         on_revoke: PartitionCallback | None = None,
         handover_timeout: float = 60.0,
+        stop: Literal["latest"] | None = None,
     ) -> AsyncIterator[Consumer]:
         """Join a consumer group: `async with client.consumer("g", streams=["s"]) as messages`.
 
@@ -792,12 +793,17 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 without it, the handover then waits for the next checkpoint. Both callbacks run in the
                 program's own task or thread, when it requests messages.
             handover_timeout: Seconds that this member has to finish with a revoked partition, at least 1.
+            stop: With "latest", iteration ends when this member has read its partitions up to where they
+                ended before it joined. Other members of the group may still have unread messages.
 
         Raises:
             NotFoundError: One of the streams does not exist.
             AlreadyMemberError: An older server rejects a `consumer_id` that is in use. Current servers
                 replace the old member.
         """
+        if stop not in (None, "latest"):
+            raise ValueError(f'a consumer can only stop at "latest", not at {stop!r}')
+        ends = None if stop is None else await fetch_ends(self._router, streams, self._options.timeout)
         consumer = Consumer(
             self._router,
             self._options,
@@ -815,13 +821,10 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             on_assign=on_assign,
             on_revoke=on_revoke,
             handover_timeout=handover_timeout,
+            ends=ends,
         )
         async with self._joined(consumer):
             yield consumer
-
-    async def _stream_ends(self, stream: str) -> StreamEnds:
-        """Fetch the current end of each partition, for `_consumer_until`."""
-        return await fetch_ends(self._router, stream, self._options.timeout)
 
     async def _report_uncovered(
         self,
@@ -836,26 +839,6 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         return await report_uncovered(
             self._router, stream, partitions, period, self._options.timeout, offsets
         )
-
-    def _consumer_until(
-        self, ends: StreamEnds, group: str, *, start: StartPosition, only: SubscriptionFilter
-    ) -> AbstractAsyncContextManager[Consumer]:
-        """Like `consumer`, but iteration ends when the member has read its partitions up to `ends`."""
-        consumer = Consumer(
-            self._router,
-            self._options,
-            group=group,
-            consumer=_random_consumer_id(),
-            streams=[ends.stream],
-            start=start,
-            checkpoint_interval=5.0,
-            handover=0.5,
-            fetch_cursor=self.fetch_cursor,
-            set_cursor=self._set_position,
-            only=only,
-            ends=ends,
-        )
-        return self._joined(consumer)
 
     @asynccontextmanager
     async def _joined(self, consumer: Consumer) -> AsyncIterator[Consumer]:

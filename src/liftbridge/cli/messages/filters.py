@@ -54,15 +54,14 @@ def check_filter(
 class SubscribeCommandFilter:
     """The filters of `liftbridge subscribe`. The constructor raises CommandError if one is invalid.
 
-    `subjects`, `keys` and `headers` are passed to the client and applied by the server. `in_server` combines
-    them.
+    `subjects`, `keys` and `headers` are passed to the client and applied by the server.
     """
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.subjects: list[str] | None = options.subject
         self.keys = None if options.key is None else [raw_bytes(key) for key in options.key]
         self.headers = headers_of(options)
-        self.in_server = check_filter(self.subjects, self.keys, self.headers)
+        check_filter(self.subjects, self.keys, self.headers)
         try:
             self._pattern = None if options.key_match is None else re.compile(raw_bytes(options.key_match))
         except re.error as error:

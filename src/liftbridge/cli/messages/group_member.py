@@ -10,7 +10,6 @@ Invariants:
 from __future__ import annotations
 
 import argparse
-from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -88,32 +87,28 @@ async def subscribe_as_member(options: argparse.Namespace, client: lc.Client, ou
     start = _start_of_group(options)
     filters = SubscribeCommandFilter(options)
     handler = _BatchHandler(options, filters, output)
-    await client.stream(options.stream)  # fail if the stream is missing, since the group would wait for it
-    ends = None if options.stop is None else await client._stream_ends(options.stream)
+    # This fails if the stream is missing, whereas the group would wait for it.
+    partitions = (await client.stream(options.stream)).partitions
     if options.exec is None and output.is_pipe():
         output.note(
             "messages count as handled once they are in the pipe, even if they are never read; "
             "--exec PROGRAM commits them only after the program has succeeded"
         )
-    membership: AbstractAsyncContextManager[lc.Consumer]
-    if ends is None:
-        membership = client.consumer(
-            options.group,
-            streams=[options.stream],
-            start=start,
-            subjects=filters.subjects,
-            keys=filters.keys,
-            headers=filters.headers,
-        )
-    else:
-        membership = client._consumer_until(ends, options.group, start=start, only=filters.in_server)
-    async with membership as consumer:
+    async with client.consumer(
+        options.group,
+        streams=[options.stream],
+        start=start,
+        stop=None if options.stop is None else "latest",
+        subjects=filters.subjects,
+        keys=filters.keys,
+        headers=filters.headers,
+    ) as consumer:
         feeder = None if options.exec is None else ProgramFeeder(options, client, consumer, output.note)
         await handler.consume(consumer, feeder)
         assigned = consumer.assignments.get(options.stream, ())
-    if ends is not None and handler.is_at_end and (others := ends.by_partition.keys() - assigned):
+    if options.stop is not None and handler.is_at_end and (others := partitions.keys() - assigned):
         output.note(
-            f"other members of the group have {len(others)} of the {len(ends.by_partition)} partitions, "
+            f"other members of the group have {len(others)} of the {len(partitions)} partitions, "
             "which may have unhandled messages; `liftbridge group describe` shows them"
         )
 

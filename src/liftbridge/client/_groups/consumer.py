@@ -69,7 +69,7 @@ class Consumer:
         on_assign: PartitionCallback | None = None,
         on_revoke: PartitionCallback | None = None,
         handover_timeout: float = 60.0,
-        ends: StreamEnds | None = None,
+        ends: Mapping[str, StreamEnds] | None = None,
     ) -> None:
         if not streams:
             raise ValueError("a consumer needs the names of streams: pass streams=[...]")
@@ -161,7 +161,9 @@ class Consumer:
             message = messages[0]
         return message if spans is None else spans.begin(message)
 
-    async def batch(self, max_messages: int | None = None, max_wait: float = 0.0) -> list[Message]:
+    async def batch(
+        self, max_messages: int | None = None, max_wait: float = 0.0, *, timeout: float | None = None
+    ) -> list[Message]:
         """Wait for at least one message, and return up to `max_messages`, possibly of several partitions.
 
         The batch counts as handled when the next one is requested, or at `checkpoint`.
@@ -171,13 +173,17 @@ class Consumer:
                 handler up to 1000, so that a batch is about a second of work. With `max_wait`, the default
                 is 1000.
             max_wait: Seconds to wait for a full batch once there is a message.
+            timeout: Seconds after which the call returns what it has, which may be nothing.
+
+        Returns:
+            The messages. The list is empty only after the `timeout`, or at the consumer's `stop`.
 
         Raises:
             LiftbridgeError: The same errors as iteration.
         """
-        self._begin_batch(max_messages, max_wait)
+        until = self._begin_batch(max_messages, max_wait, timeout)
         received = receiving(self._spans)
-        return received(await self._take(max_messages, max_wait))
+        return received(await self._take(max_messages, max_wait, until))
 
     def batches(self, max_messages: int | None = None, max_wait: float = 0.0) -> AsyncIterator[list[Message]]:
         """Iterate over the results of `batch`: `async for batch in consumer.batches()`."""
@@ -204,26 +210,30 @@ class Consumer:
         self._driver.reader.delayed_until[key] = self._settings.router.tasks.now() + delay
         self._inbox.give_back(message)
 
-    def _begin_batch(self, max_messages: int | None, max_wait: float) -> None:
+    def _begin_batch(self, max_messages: int | None, max_wait: float, timeout: float | None) -> float:
+        """Check the arguments of `batch`, and return the time at which it times out."""
         check_seconds("max_wait", max_wait)
+        if timeout is not None:
+            check_seconds("timeout", timeout)
         if max_messages is not None and (not isinstance(max_messages, int) or max_messages < 1):
             raise ValueError(f"max_messages must be an integer of at least 1, not {max_messages!r}")
         self._in_batches = True
+        return math.inf if timeout is None else self._settings.router.tasks.now() + timeout
 
-    async def _take(self, most: int | None, max_wait: float) -> list[Message]:
-        while isinstance(taken := await self._next(most, max_wait), Notice):
+    async def _take(self, most: int | None, max_wait: float, until: float = math.inf) -> list[Message]:
+        while isinstance(taken := await self._next(most, max_wait, until), Notice):
             result = taken.callback(*taken.owned.key)
             self._inbox.complete(taken, await result if inspect.isawaitable(result) else result)
         return taken
 
-    async def _next(self, most: int | None, max_wait: float) -> list[Message] | Notice:
-        """Return a callback that is due, or messages. The list is empty if no more will come."""
+    async def _next(self, most: int | None, max_wait: float, until: float) -> list[Message] | Notice:
+        """Return a callback that is due, or messages. The list is empty if none will come before `until`."""
         if self._closed:
             raise ClientClosedError("a consumer must be read inside its `async with` block")
         inbox = self._inbox
         driver = self._driver
         now = self._settings.router.tasks.now
-        deadline = math.inf
+        deadline = until
         size = most or (MAX_BATCH_RECORDS if max_wait else self._adapt_batch_size())
         inbox.request(size)
         if self._time_slice.expired():
@@ -238,7 +248,13 @@ class Consumer:
                     raise driver.failure
                 if self._ended or driver.has_finished:
                     return []
-                await inbox.wait_for_change()
+                if until == math.inf:  # only a timeout pays for a cancel scope
+                    await inbox.wait_for_change()
+                else:
+                    with anyio.CancelScope(deadline=until) as waiting:
+                        await inbox.wait_for_change()
+                    if waiting.cancelled_caught:
+                        return []
                 self._time_slice.begin()
                 continue
             deadline = min(deadline, now() + max_wait)

@@ -1,13 +1,14 @@
-"""The offsets at which a group member stops reading, for `liftbridge subscribe --group --until-end`."""
+"""The offsets at which a group member stops reading if it has `stop="latest"`."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.subscription import leader_info
+from liftbridge.client.values import names_of
 from liftbridge.util.concurrency import visit_all
 
 PartitionEnd = int | Literal["latest"]
@@ -18,7 +19,6 @@ PartitionEnd = int | Literal["latest"]
 class StreamEnds:
     """Where the partitions of a stream ended at some moment."""
 
-    stream: str
     created: int
     by_partition: Mapping[int, PartitionEnd]
 
@@ -27,8 +27,14 @@ class StreamEnds:
         return self.by_partition.get(partition, -1) if created == self.created else -1
 
 
-async def fetch_ends(router: RpcRouter, stream: str, timeout: float) -> StreamEnds:
-    """Ask the leaders for the current end of each partition. Raises RpcError."""
+async def fetch_ends(router: RpcRouter, streams: Sequence[str], timeout: float) -> dict[str, StreamEnds]:
+    """Ask the leaders for the current end of each partition, and return them by stream. Raises RpcError."""
+    names = list(names_of(streams))
+    ends = await visit_all(lambda name: _fetch_stream_ends(router, name, timeout), names)
+    return dict(zip(names, ends, strict=True))
+
+
+async def _fetch_stream_ends(router: RpcRouter, stream: str, timeout: float) -> StreamEnds:
     router.forget(stream)
     info = await router.stream(stream)
 
@@ -38,7 +44,7 @@ async def fetch_ends(router: RpcRouter, stream: str, timeout: float) -> StreamEn
         return await fetch_end(router, stream, number, timeout)
 
     ends = dict(zip(info.partitions, await visit_all(end_of, info.partitions), strict=True))
-    return StreamEnds(stream, info.creation_timestamp, ends)
+    return StreamEnds(info.creation_timestamp, ends)
 
 
 async def fetch_end(router: RpcRouter, stream: str, partition: int, timeout: float) -> int:

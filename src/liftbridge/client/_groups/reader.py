@@ -159,7 +159,8 @@ class PartitionReader:
         if (start := await self._inbox.assign(owned)) is not None:
             last = owned.start_at(start)
             self._unread.discard(owned.key)
-        stop = None if self._settings.ends is None else self._settings.ends.of(owned.partition, created)
+        ends = self._settings.ends
+        stop = None if ends is None else ends[owned.stream].of(owned.partition, created)
         if isinstance(stop, int) and last > stop:
             last = await self._rewind_if_beyond_end(owned, last)
         while not (owned in self.finished or self._starts_beyond(last, stop)):

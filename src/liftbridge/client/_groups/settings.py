@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -47,5 +47,5 @@ class MemberSettings:
     handover: float = 0.5
     fetch_cursor: CursorFetcher
     set_cursor: CursorSetter
-    ends: StreamEnds | None = None
+    ends: Mapping[str, StreamEnds] | None = None
     """Where a member of a single stream stops reading. With None, it waits for new messages."""

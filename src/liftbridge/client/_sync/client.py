@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
@@ -342,10 +343,12 @@ class Consumer(_SyncWrapper[groups.Consumer]):
             raise StopIteration
         return messages[0] if self._spans is None else self._spans.begin(messages[0])
 
-    def batch(self, max_messages: int | None = None, max_wait: float = 0.0) -> list[Message]:
-        self._original._begin_batch(max_messages, max_wait)
+    def batch(
+        self, max_messages: int | None = None, max_wait: float = 0.0, *, timeout: float | None = None
+    ) -> list[Message]:
+        until = self._original._begin_batch(max_messages, max_wait, timeout)
         received = receiving(self._spans)
-        return received(self._take(max_messages, max_wait))
+        return received(self._take(max_messages, max_wait, until))
 
     def batches(self, max_messages: int | None = None, max_wait: float = 0.0) -> Iterator[list[Message]]:
         """Iterate over the results of `batch`: `for batch in consumer.batches()`."""
@@ -358,15 +361,15 @@ class Consumer(_SyncWrapper[groups.Consumer]):
     batch.__doc__ = groups.Consumer.batch.__doc__
     checkpoint.__doc__ = groups.Consumer.checkpoint.__doc__
 
-    def _take(self, most: int | None, max_wait: float) -> list[Message]:
-        while not self._fetched and (notice := self._loop.run(self._fetch, most, max_wait)):
+    def _take(self, most: int | None, max_wait: float, until: float = math.inf) -> list[Message]:
+        while not self._fetched and (notice := self._loop.run(self._fetch, most, max_wait, until)):
             self._loop.call(self._original._inbox.complete, notice, notice.callback(*notice.owned.key))
         messages = self._fetched[:most]
         del self._fetched[:most]
         return messages
 
-    async def _fetch(self, most: int | None, max_wait: float) -> Notice | None:
-        taken = await self._original._next(most, max_wait)
+    async def _fetch(self, most: int | None, max_wait: float, until: float) -> Notice | None:
+        taken = await self._original._next(most, max_wait, until)
         if isinstance(taken, Notice):
             return taken
         self._fetched = taken
