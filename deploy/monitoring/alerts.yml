@@ -247,8 +247,15 @@ groups:
         expr: liftbridge_certificate_expiry_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate {{ $labels.key }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: Replace the file; the server notices that.
+          summary: "A certificate in {{ $labels.key }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: The server's log names it. Replace the file; the server notices that.
+
+      - alert: LiftbridgeTokenExpires
+        expr: liftbridge_token_expiry_seconds - time() < 7 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The last token of a client of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "`liftbridge token list` shows the client. Create another token for it, or revoke this one."
 
       - alert: LiftbridgeFilesRunOut
         expr: process_open_fds{job="liftbridge"} / process_max_fds > 0.9

@@ -17,6 +17,7 @@ tests:
       # It lags, and catches up.
       - {series: 'liftbridge_group_lag{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "90000-1000x60"}
       - {series: 'liftbridge_certificate_expiry_seconds{job="liftbridge", instance="a:9300", key="tls.cert"}', values: "2592000x60"}
+      - {series: 'liftbridge_token_expiry_seconds{job="liftbridge", instance="a:9300"}', values: "2592000x60"}
     alert_rule_test:
       - {eval_time: 50m, alertname: LiftbridgeDown}
       - {eval_time: 50m, alertname: LiftbridgeNotReady}
@@ -27,6 +28,28 @@ tests:
       - {eval_time: 50m, alertname: LiftbridgeAcksSlow}
       - {eval_time: 50m, alertname: LiftbridgeGroupLags}
       - {eval_time: 50m, alertname: LiftbridgeCertificateExpires}
+      - {eval_time: 50m, alertname: LiftbridgeTokenExpires}
+
+  - name: a certificate and a token that expire in five days
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_certificate_expiry_seconds{job="liftbridge", instance="a:9300", key="tls.cert"}', values: "432060x2"}
+      - {series: 'liftbridge_token_expiry_seconds{job="liftbridge", instance="a:9300"}', values: "432060x2"}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: LiftbridgeCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, instance: "a:9300", key: tls.cert}
+            exp_annotations:
+              summary: A certificate in tls.cert of a:9300 expires in 5d 0h 0m 0s
+              description: The server's log names it. Replace the file; the server notices that.
+      - eval_time: 1m
+        alertname: LiftbridgeTokenExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, instance: "a:9300"}
+            exp_annotations:
+              summary: The last token of a client of a:9300 expires in 5d 0h 0m 0s
+              description: "`liftbridge token list` shows the client. Create another token for it, or revoke this one."
 
   - name: a slow disk, and then an outage of NATS
     interval: 1m

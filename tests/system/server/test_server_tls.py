@@ -145,6 +145,35 @@ def test_expiring_certificate_has_a_warning_and_a_metric(files, tmp_path):
         assert expiry() == later.timestamp()
 
 
+def expiries(server: Server) -> dict[str, float]:
+    (url,) = re.findall(r"metrics and health at (http://\S+)", server.log)
+    with urllib.request.urlopen(f"{url}/metrics", timeout=TIMEOUT) as answer:
+        found = re.findall(r"^liftbridge_(\w+_expiry_seconds\S*) (\S+)", answer.read().decode(), re.MULTILINE)
+    return {name: float(value) for name, value in found}
+
+
+@pytest.mark.parametrize(("key", "name"), [("tls.cert", "server.pem"), ("tls.client.auth.ca", "ca.pem")])
+def test_first_expiry_in_a_chain_or_among_authorities_counts(files, tmp_path, key, name):
+    soon = (datetime.now(timezone.utc) + timedelta(days=5, hours=1)).replace(microsecond=0)
+    other = files.ca.issue_cert("issuer.example.org", common_name="issuer", not_after=soon)
+    files.put(name, (files.directory / name).read_bytes() + other.cert_chain_pems[0].bytes())
+    with Server(tmp_path / "server", files.config(authz=False, http_listen="127.0.0.1:0")) as server:
+        until(lambda: "expires on" in server.log)
+        (line,) = [line for line in server.lines if "expires on" in line]
+        assert "CN=issuer" in line and f"in {key} " in line and "in 5 days" in line
+        assert expiries(server)[f'certificate_expiry_seconds{{key="{key}"}}'] == soon.timestamp()
+
+
+def test_metric_shows_when_a_client_loses_its_last_token(files, tmp_path):
+    now = int(datetime.now(timezone.utc).timestamp())
+    files.write_policy("p, joe, *, FetchMetadata")
+    for client, days in ("gone", -1), ("rotating", 1), ("rotating", 90), ("joe", 3):
+        files.add_token(client, now + days * 86400)
+    config = files.config(http_listen="127.0.0.1:0", tls_client_authz_tokens=str(files.tokens))
+    with Server(tmp_path / "server", config) as server:
+        assert expiries(server)["token_expiry_seconds"] == now + 3 * 86400
+
+
 def test_new_client_ca_applies_to_new_connections(files, server):
     """This includes clients that resume a TLS session, which skips the certificate check."""
     api = files.api(server, "joe")

@@ -23,7 +23,7 @@ from liftbridge.broker.config import ConfigError, ServerConfig
 from liftbridge.broker.config.certificates import CertificateMonitor
 from liftbridge.broker.config.tls import peer_ssl_context, server_ssl_context
 from liftbridge.broker.services import BaseServerService, ServerProblem
-from liftbridge.protocol.token_file import TokenFileError
+from liftbridge.protocol.token_file import NEVER, TokenFileError
 from liftbridge.util.containment import retrying
 from liftbridge.util.file_watch import FileChangeWatcher
 from liftbridge.util.prometheus import MetricFamilies
@@ -142,10 +142,14 @@ class AccessControlService(BaseServerService):
             yield f"{len(idle) - MAX_NOTICES} more lines of the policy can never apply"
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
-        text = "When a certificate expires, seconds since 1970, by the key that names its file."
+        text = "When the first certificate of a file expires, seconds since 1970, by the key that names it."
         expiry = metrics.gauge("certificate_expiry_seconds", text)
         for key, certificate in self.certificates.by_key.items():
-            expiry.add(certificate.ends.timestamp(), key=key)
+            expiry.add(certificate.first_ends.timestamp(), key=key)
+        text = "When the next client loses its last token, seconds since 1970."
+        expiry = metrics.gauge("token_expiry_seconds", text)
+        if self.authorizer is not None and (lockout := self.authorizer.next_lockout()) != NEVER:
+            expiry.add(lockout)
 
 
 def _authorizer(config: ServerConfig) -> RpcAuthorizer | None:

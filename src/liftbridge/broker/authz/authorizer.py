@@ -354,6 +354,10 @@ class RpcAuthorizer:
             return 0  # each call needs its own audit log line
         return NEVER if self._tokens is None else self._tokens.next_expiry
 
+    def next_lockout(self) -> float:
+        """Return the Unix time at which the next client loses its last token, or NEVER."""
+        return NEVER if self._tokens is None else self._tokens.next_lockout()
+
     def audit_denied_messages(self, context: CallContext, count: int) -> None:
         """Log the number of denied messages at the end of a `PublishAsync` call."""
         self.audit.denied_messages(self.client_of(context), count, context.peer)

@@ -91,6 +91,14 @@ class TokenAuthenticator:
         now = time.time()
         return min((entry.expires for entry in self._entries if entry.expires > now), default=NEVER)
 
+    def next_lockout(self) -> float:
+        """Return when the next client loses its last entry. An entry that has a successor does not count."""
+        last: dict[str, float] = {}
+        for entry in self._entries:
+            last[entry.name] = max(entry.expires, last.get(entry.name, 0))
+        now = time.time()
+        return min((expires for expires in last.values() if expires > now), default=NEVER)
+
     def name_of(self, context: CallContext) -> str | None:
         """Return the name of a caller that `identify` has already verified.
 

@@ -30,13 +30,21 @@ logger = logging.getLogger("liftbridge")
 
 @dataclass(frozen=True)
 class CertificateInfo:
-    """A certificate in use. `key` is the configuration key that names its file."""
+    """A file of certificates that is in use.
+
+    Attributes:
+        key: The configuration key that names the file.
+        serial, begins, ends: Those of the certificate that decides whether the file is usable at all.
+        first_subject, first_ends: Those of the certificate that expires first. Some peers may depend on it.
+    """
 
     key: str
     path: Path
     serial: int
     begins: datetime
     ends: datetime
+    first_subject: str
+    first_ends: datetime
 
     def fault(self, now: datetime) -> str:
         """Return why the certificate is not valid at the time `now`, or "" if it is valid."""
@@ -45,6 +53,20 @@ class CertificateInfo:
         if now < self.begins:
             return f"{self.key} {self.path} is valid only from {_shown(self.begins)} on"
         return ""
+
+    def warning(self, now: datetime) -> str:
+        """Return the text that warns of the first expiry in this file."""
+        if fault := self.fault(now):
+            return f"{fault}: replace the file"
+        when = f"expired on {_shown(self.first_ends)}"
+        if now <= self.first_ends:
+            when = f"expires on {_shown(self.first_ends)}, in {(self.first_ends - now).days} days"
+        if self.first_ends == self.ends:
+            return f"{self.key} {self.path} {when}: replace the file"
+        return (
+            f"the certificate {self.first_subject!r} in {self.key} {self.path} {when}: replace it, or remove "
+            "it if nothing depends on it"
+        )
 
     def __str__(self) -> str:
         return f"serial number {self.serial:x}, valid until {_shown(self.ends)}"
@@ -55,18 +77,26 @@ def _shown(time: datetime) -> str:
 
 
 def read_certificate(key: str, path: Path, *, authorities: bool = False) -> CertificateInfo | None:
-    """Return the certificate in a PEM file, or None if it cannot be read here. This blocks.
+    """Describe a PEM file, or return None if it cannot be read here. This blocks.
 
-    For a chain, this is the server's certificate. For a file of `authorities`, it is the one that expires
-    last, because such a file contains both the old and the new CA during a rotation.
+    A chain is usable while the server's own certificate is valid, because clients may know another way to a
+    root. A file of `authorities` is usable until the last one expires, because it contains both the old and
+    the new CA during a rotation.
     """
     try:
         certificates = x509.load_pem_x509_certificates(read_certificates(path))
         chosen = (
             max(certificates, key=lambda each: each.not_valid_after_utc) if authorities else certificates[0]
         )
+        first = min(certificates, key=lambda each: each.not_valid_after_utc)
         return CertificateInfo(
-            key, path, chosen.serial_number, chosen.not_valid_before_utc, chosen.not_valid_after_utc
+            key,
+            path,
+            serial=chosen.serial_number,
+            begins=chosen.not_valid_before_utc,
+            ends=chosen.not_valid_after_utc,
+            first_subject=first.subject.rfc4514_string(),
+            first_ends=first.not_valid_after_utc,
         )
     except (OSError, ValueError) as error:
         logger.warning("cannot read the expiry date of %s %s: %s", key, path, error)
@@ -128,18 +158,13 @@ class CertificateMonitor:
 
     def _warn(self, now: datetime) -> None:
         self._warned = {each: when for each, when in self._warned.items() if each in self.by_key.values()}
-        for key, certificate in self.by_key.items():
+        for certificate in self.by_key.values():
             last_warned = self._warned.get(certificate)
             warned = last_warned is not None and now < last_warned + WARNING_INTERVAL
-            if certificate.ends > now + WARN_BEFORE or warned:
+            if certificate.first_ends > now + WARN_BEFORE or warned:
                 continue
             self._warned[certificate] = now
-            logger.warning(
-                "%s: replace the file",
-                certificate.fault(now)
-                or f"{key} {certificate.path} expires on {_shown(certificate.ends)}, in "
-                f"{(certificate.ends - now).days} days",
-            )
+            logger.warning("%s", certificate.warning(now))
 
 
 def _read(files: Mapping[str, Path | None]) -> dict[str, CertificateInfo]:
