@@ -209,7 +209,7 @@ def follow(text, address, folder):
 def test_page_leads_to_running_workers(tmp_path):
     # tests/system/packaging installs the package, and the server needs ports that are free.
     text = PAGE.replace("$ pip install .\n$ liftbridge dev\nliftbridge is up\n", "")
-    text = re.sub(r"### taskiq.*", "", text, flags=re.DOTALL)
+    text = re.sub(r"### Django.*", "", text, flags=re.DOTALL)
     port = free_port()
     dev = ["dev", "--port", str(port), "--nats-port", "0", "--without-console"]
     with program("-m", "liftbridge.cli.main", *dev, folder=tmp_path) as serving:
