@@ -49,6 +49,7 @@ from liftbridge.client._tables.methods import ClientTableMixin
 from liftbridge.client._tracing.traced_publishing import TracedPublisher
 from liftbridge.client._tracing.tracing import reading_of, spans_of, with_send_span
 from liftbridge.client._util.background import ScopedTask
+from liftbridge.client._util.endings import OpenBlocks, finishing_on_exit, is_orderly
 from liftbridge.client.errors import (
     CursorsDisabledError,
     NotFoundError,
@@ -112,6 +113,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
     def __init__(self, router: RpcRouter, options: Options) -> None:
         self._router = router
         self._options = options
+        self._open_blocks = OpenBlocks()
         self._warnings = IgnoredArgumentWarner(router)
         self._sender = UnarySender(router, options, self._warnings)
         self.cluster = Cluster(router, options)
@@ -550,7 +552,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         """Open a pipelined publisher: `async with client.publisher("s") as publisher`.
 
         Leaving the block waits until every message is acknowledged or has failed, and raises the first error
-        of a future that was not awaited. Leaving it with an exception abandons the outstanding messages.
+        of a future that was not awaited. So do `sys.exit(0)`, SIGTERM after `interrupt_on_sigterm`, and
+        closing the client. Any other exception, or a cancellation, abandons the outstanding messages.
 
         Args:
             ack_policy: When the server acknowledges each message.
@@ -579,8 +582,10 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         )
         async with ScopedTask(self._router.tasks, publisher.run):
             try:
-                yield publisher
-                await publisher.flush()
+                with self._open_blocks.registered(publisher._finish, is_publisher=True):
+                    async with finishing_on_exit(publisher._finish):
+                        yield publisher
+                        await publisher.flush()
             finally:
                 publisher.close("the publisher was left")
 
@@ -768,7 +773,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
     ) -> AsyncIterator[Consumer]:
         """Join a consumer group: `async with client.consumer("g", streams=["s"]) as messages`.
 
-        Leaving the block stores the positions of the handled messages and leaves the group.
+        Leaving the block stores the positions of the handled messages and leaves the group. If they cannot
+        be stored, it raises the error, unless the block already ends with a failure or a cancellation.
 
         Args:
             group: The id of the group. The first member creates the group.
@@ -844,17 +850,19 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
     async def _joined(self, consumer: Consumer) -> AsyncIterator[Consumer]:
         """Keep a consumer in its group during the block."""
         await consumer.join()
+        must_store = True
         try:
             async with ScopedTask(self._router.tasks, consumer.run):
                 await consumer.begun()
-                with consumer._spans or nullcontext():
+                with self._open_blocks.registered(consumer._finish), consumer._spans or nullcontext():
                     yield consumer
-        except BaseException:
+        except BaseException as error:
+            must_store = is_orderly(error)
             consumer._warn_after_error()
             raise
         finally:
-            with anyio.CancelScope(shield=True), anyio.move_on_after(self._options.timeout):
-                await consumer.leave()
+            with anyio.CancelScope(shield=True):
+                await consumer.leave(must_store=must_store)
 
     # -- cursors ---------------------------------------------------------------------------------------
 
@@ -964,6 +972,8 @@ async def connect(
 ) -> AsyncIterator[Client]:
     """Connect to a cluster: `async with connect("host:9292") as client`.
 
+    Leaving the block first finishes the work of the publishers, members and workers that are still open.
+
     Args:
         *addresses: The "host:port" of one or more servers, also as a list or separated by commas. The client
             discovers the others through them.
@@ -987,4 +997,11 @@ async def connect(
         if fail_fast:
             await router.find_first()
         await router.discover()
-        yield Client(router, options)
+        client = Client(router, options)
+        open_blocks = client._open_blocks
+        try:
+            async with finishing_on_exit(open_blocks.finish_all):
+                yield client
+                await open_blocks.finish_all()
+        finally:
+            open_blocks.forget_all()

@@ -107,6 +107,7 @@ class Consumer:
         self._last_batch = 0, 0.0  # its length, and when it was returned
         self._ended = False
         self._closed = False
+        self._stopped = anyio.Event()
 
     @property
     def assignments(self) -> Mapping[str, tuple[int, ...]]:
@@ -295,10 +296,19 @@ class Consumer:
             )
         await self._driver.reader.check_period()
 
-    async def leave(self) -> None:
-        """Store the final positions and leave the group, logging any errors. Leaving the block calls this."""
+    async def leave(self, *, must_store: bool = False) -> None:
+        """Store the final positions and leave the group. Leaving the block calls this.
+
+        Errors are logged. With `must_store`, an error that has left positions unstored is also raised.
+        """
         self._closed = True
-        await self._driver.leave()
+        await self._driver.leave_finally(must_store=must_store)
+
+    async def _finish(self) -> None:
+        """Stop reading and leave, because the client closes while the block is open."""
+        self._running.cancel()  # otherwise the next heartbeat would join the group again
+        await self._stopped.wait()
+        await self._driver.leave_finally(must_store=True)
 
     async def run(self) -> None:
         """Send heartbeats and read partitions until cancelled. `Client.consumer` runs this."""
@@ -314,6 +324,7 @@ class Consumer:
                 tasks.cancel_scope.cancel()
         finally:
             self._ended = True
+            self._stopped.set()
             self._inbox.on_change()
             with anyio.CancelScope(shield=True):
                 await heartbeats.stop()

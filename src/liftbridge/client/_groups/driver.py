@@ -31,6 +31,7 @@ from liftbridge.client.errors import (
     Reason,
     RpcError,
     StatusCode,
+    UnavailableError,
 )
 from liftbridge.client.options import DefaultSeconds
 from liftbridge.client.values import StartPosition, Timestamp, nanoseconds_of
@@ -66,6 +67,7 @@ class MemberDriver(MemberLoop[RpcError]):
         self.begun = anyio.Event()
         self._starts_at_end = start.position in (api_pb2.NEW_ONLY, api_pb2.LATEST)
         self._has_stopped = False
+        self._leave_error: LiftbridgeError | None = None  # why `leave` could not store the positions
         self._seen_steps = -1  # the last value of `Inbox.steps`
         self._blocked_deadline = math.inf
 
@@ -121,6 +123,7 @@ class MemberDriver(MemberLoop[RpcError]):
         try:
             await self.checkpoint()
         except LiftbridgeError as error:
+            self._leave_error = error
             logger.warning("consumer %s: the last positions are not stored: %s", settings.consumer, error)
         if not self._has_stopped:
             self.member.lose_all()  # the program may still request messages
@@ -128,6 +131,29 @@ class MemberDriver(MemberLoop[RpcError]):
             await self.membership.leave(cause)
         except LiftbridgeError as error:
             logger.warning("consumer %s: cannot leave group %s: %s", settings.consumer, settings.group, error)
+
+    async def leave_finally(self, *, must_store: bool) -> None:
+        """Leave within `Options.timeout`. With `must_store`, raise if the positions could not be stored.
+
+        It is no error if the group has given a partition to another member, or if the stream is gone.
+        """
+        if isinstance(self.failure, ConsumerFencedError) or self.membership.has_left:
+            return
+        settings = self._settings
+        unstored = [owned for owned in self.member.owned.values() if owned.needs_storing]
+        self._leave_error = None
+        with anyio.move_on_after(settings.options.timeout) as limit:
+            await self.leave()
+        error = self._leave_error
+        if error is None and limit.cancelled_caught and any(owned.position.is_newer for owned in unstored):
+            text = (
+                f"consumer {settings.consumer} could not store its last positions in "
+                f"{settings.options.timeout:g} s, so group {settings.group} will repeat messages "
+                "(see `liftbridge cluster status`)"
+            )
+            error = UnavailableError.of(Reason.UNAVAILABLE, text, may_have_run=True)
+        if must_store and error is not None and not (_is_fenced(error) or isinstance(error, NotFoundError)):
+            raise error
 
     # Positions.
 

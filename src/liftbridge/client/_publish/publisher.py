@@ -28,6 +28,7 @@ from liftbridge.client._publish.outbox import Outbox, PublisherSettings
 from liftbridge.client._publish.partitioners import PartitionChooser, Partitioner
 from liftbridge.client._publish.pipeline import PublishPipeline
 from liftbridge.client._util.background import protected
+from liftbridge.client._util.exit_status import fail_at_exit
 from liftbridge.client.errors import ClientClosedError, Reason, UnknownOutcomeError
 from liftbridge.client.options import Options
 from liftbridge.client.values import AckPolicy, Outgoing
@@ -56,6 +57,7 @@ class Publisher:
     ) -> None:
         if max_in_flight < 1 or max_bytes < 1 or not ack_timeout > 0:
             raise ValueError("max_in_flight, max_bytes and ack_timeout must be positive")
+        self._router = router
         self._settings = PublisherSettings(stream, options, policy, ack_timeout, retry_timeout, at_least_once)
         self._warnings = key_warnings or IgnoredArgumentWarner(router)
         self._has_checked_offsets = False
@@ -69,6 +71,7 @@ class Publisher:
         self._max_in_flight = max_in_flight
         self._max_bytes = max_bytes
         self._closed = False
+        self._has_abandoned_messages = False
 
     async def send(
         self,
@@ -169,6 +172,11 @@ class Publisher:
         """With `AckPolicy.NONE`, the number of messages that were rejected or sent on a call that broke."""
         return self._outbox.fire_and_forget.maybe_lost
 
+    async def _finish(self) -> None:
+        """Stop accepting messages, so that other tasks cannot prolong the wait, and then flush."""
+        self._closed = True
+        await self.flush()
+
     def _is_full(self) -> bool:
         outbox = self._outbox
         if outbox.outstanding < self._max_in_flight and outbox.bytes < self._max_bytes:
@@ -203,6 +211,10 @@ class Publisher:
                 await self._pipeline.run()
         finally:
             self.close("the publisher has ended")
+            if self._has_abandoned_messages and self._router.tasks.loop_has_ended:
+                # For example, another task has called `sys.exit(0)`. A loop that ends discards exceptions.
+                stream = self._settings.stream
+                fail_at_exit(f"the event loop ended before the publisher of stream {stream!r} had its acks")
 
     def close(self, reason: str) -> None:
         """Stop accepting messages and fail the outstanding ones. Leaving the block calls this."""
@@ -212,6 +224,7 @@ class Publisher:
         if self._outbox.last_refusal:
             reason += f" while the server refused them ({self._outbox.last_refusal})"
         if self.outstanding:  # the block exited with an exception, so the futures may never be awaited
+            self._has_abandoned_messages = True
             logger.warning(
                 "publisher of stream %r: %d messages have no ack and may be lost, because %s; call `flush` "
                 "first to wait for them",

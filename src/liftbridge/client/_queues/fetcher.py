@@ -6,7 +6,8 @@ until the notice is written to the socket. For very short jobs, that wait would 
 itself. Their notices are therefore batched every 2 ms, unless the job is a redelivery.
 
 Invariants:
-- When the block exits, every started job has a result, and the leaders were given time to store it.
+- When the block exits, every started job has a result, and the leaders were given time to store it. If they
+  have not, an orderly end (`_util/endings.py`) raises an error.
 - No job is started after `stop`.
 """
 
@@ -31,6 +32,7 @@ from liftbridge.client._queues.outcomes import is_shutdown, reason_of
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._tracing.tracing import spans_of
 from liftbridge.client._util.background import ScopedTask, protected
+from liftbridge.client._util.endings import is_orderly
 from liftbridge.client.errors import (
     ClientClosedError,
     JobLostError,
@@ -50,6 +52,7 @@ _SHORT_JOB_SECONDS = 0.0005
 # The longest that the start notifications of short jobs are held back for batching.
 _NOTICE_BATCH_SECONDS = 0.002
 _STARTUP_WAIT = 1.0  # seconds to wait for the other leaders once one has responded
+_CLIENT_CLOSED = "the client of the worker is closed"
 _LEFT_WITHOUT_RESULT = "the worker left its `queue` block without giving the job a result"
 
 
@@ -96,6 +99,7 @@ class WorkerJobFetcher:
         self._running = 0  # calls whose tasks have not ended
         self._changed = Wakeup()
         self._closed = False
+        self._is_client_closing = False
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[WorkerJobFetcher]:
@@ -105,11 +109,13 @@ class WorkerJobFetcher:
         self._created = info.creation_timestamp
         async with ScopedTask(self._router.tasks, lambda: self._run(info)):
             leases = LeaseRenewalThread(self._router, self._calls, self.opening, lambda: self.timeout)
+            must_store = True
             try:
                 await self._wait_for_leaders()
                 self._watch.begin(info.name, self._add_partitions)
                 yield self
             except BaseException as error:
+                must_store = is_orderly(error)
                 self.abandon(error, is_shutdown=is_shutdown(error))
                 raise
             else:
@@ -121,9 +127,16 @@ class WorkerJobFetcher:
                     self.spans.leave()
                 with anyio.CancelScope(shield=True):
                     try:
-                        await self._leave()
+                        await self._leave(must_store=must_store)
                     finally:
                         await leases.stop()
+
+    async def close_with_client(self) -> None:
+        """Store the results and release the other jobs, because the client closes while the block is open."""
+        was_stopped = self.stopped
+        self.release_started()
+        self._is_client_closing = not was_stopped
+        await self._leave(must_store=True)
 
     # Methods called on behalf of the application.
 
@@ -142,6 +155,8 @@ class WorkerJobFetcher:
                 return job
         if self.failure is not None:
             raise self.failure
+        if self._is_client_closing:
+            raise ClientClosedError(_CLIENT_CLOSED)
         return None
 
     def finish(self, job: JobDelivery, error: BaseException | None) -> None:
@@ -321,7 +336,7 @@ class WorkerJobFetcher:
                 await self._tick()
         finally:
             self._closed = True
-            self._fail(None if self.stopped else ClientClosedError("the client of the worker is closed"))
+            self._fail(None if self.stopped else ClientClosedError(_CLIENT_CLOSED))
 
     def _add_partitions(self, info: StreamInfo) -> None:
         """Open a call for each partition that has none yet."""
@@ -382,7 +397,8 @@ class WorkerJobFetcher:
                 faults = (call.fault for call in calls if call.fault is not None)
                 raise next(faults, UnavailableError.of(Reason.UNAVAILABLE, text))
 
-    async def _leave(self) -> None:
+    async def _leave(self, *, must_store: bool) -> None:
+        """Wait until the leaders have stored the results. With `must_store`, raise if they have not."""
         for call in self._calls.values():
             call.leave()
         with anyio.move_on_after(self._options.timeout):
@@ -394,6 +410,15 @@ class WorkerJobFetcher:
                 self.opening.stream,
                 unconfirmed,
             )
+        # A released job returns to the queue anyway, and a failed worker has an error of its own.
+        started = (job for holdings in self.credit.partitions for job in holdings.started.values())
+        unstored = sum(job.result is not JobResult.RELEASE and not job.lost for job in started)
+        if unstored and must_store and self.failure is None:
+            text = (
+                f"the worker of stream {self.opening.stream!r} has ended before the results of {unstored} "
+                "jobs were stored, so they may run again (see `liftbridge cluster status`)"
+            )
+            raise UnavailableError.of(Reason.UNAVAILABLE, text, may_have_run=True)
 
 
 def _lost_job_text(job: JobDelivery) -> str:

@@ -17,6 +17,7 @@ from liftbridge.client._queues.jobs import Job
 from liftbridge.client._queues.runners import AsyncJobRunner, Handler
 from liftbridge.client._queues.supervisor import JobHandlerSupervisor
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
+from liftbridge.client._util.endings import OpenBlocks
 from liftbridge.client.options import Options
 from liftbridge.proto import queue_pb2
 from liftbridge.util.sigterm import SIGTERM
@@ -64,6 +65,7 @@ class ClientWorkQueueMixin:
 
     _router: RpcRouter
     _options: Options
+    _open_blocks: OpenBlocks
     partition_watch: PartitionWatcher
 
     async def work(
@@ -120,8 +122,8 @@ class ClientWorkQueueMixin:
                     fetcher, lambda: AsyncJobRunner(fetcher, handler), concurrency, grace
                 )
                 await supervisor.run(self._router.tasks)
-        if supervisor.failure is not None:
-            raise supervisor.failure
+                if supervisor.failure is not None:
+                    raise supervisor.failure
 
     @asynccontextmanager
     async def queue(
@@ -184,7 +186,8 @@ class ClientWorkQueueMixin:
         )
         fetcher = WorkerJobFetcher(self._router, self._options, self.partition_watch, opening, reserve)
         async with fetcher.opened():
-            yield Queue(fetcher)
+            with self._open_blocks.registered(fetcher.close_with_client):
+                yield Queue(fetcher)
 
 
 def check_handler(handler: object, concurrency: int, grace: float, timeout: float | None) -> None:

@@ -85,7 +85,8 @@ class _SyncContextManager(Generic[T, F]):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._entered._on_exit(error)
-        self._held.close(failed=error is not None)
+        if not self._loop.has_finished_work:
+            self._held.close(error)
 
 
 def _blocking(
@@ -223,7 +224,7 @@ class Subscription(_SyncWrapper[subscription.Subscription]):
         self._arrived.clear()
         self._progress = None
         with suppress(ClientClosedError):  # closing the client has already ended the subscription
-            self._held.close(failed=error is not None)
+            self._held.close(error)
 
     def __iter__(self) -> Iterator[Message]:
         return self
@@ -450,20 +451,30 @@ class Client(_SyncWrapper[client.Client]):
     def __init__(self, loop: BackgroundEventLoop, held: BlockingContextAdapter[client.Client]) -> None:
         super().__init__(loop, held.open())
         self._held = held
+        loop.finish_before_stop(self._original._open_blocks.finish_all)
         self.cluster = Cluster(loop, self._original.cluster)
         """The operator API."""
 
     def __enter__(self) -> Client:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._close(error)
 
     def close(self) -> None:
-        """Exit all open blocks of this client and close its connections. Further calls do nothing."""
+        """Finish the work of all open blocks, and close the client's connections. Further calls do nothing.
+
+        Raises:
+            LiftbridgeError: A message of an open publisher, a position of a member or a result of a worker
+                could not be stored. The client is closed nevertheless.
+        """
+        self._close(None)
+
+    def _close(self, error: BaseException | None) -> None:
         try:
             with suppress(ClientClosedError):
-                self._held.close(failed=False)
+                self._held.close(error)
+                self._loop.has_finished_work = self._original._open_blocks.has_finished
         finally:
             self._loop.stop()
 

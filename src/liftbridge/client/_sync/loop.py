@@ -5,7 +5,7 @@ close their clients.
 
 Invariants:
 - The thread stops when `stop` is called, when the `BackgroundEventLoop` is garbage collected, and at
-  interpreter exit. Open context managers are exited first, starting with the newest.
+  interpreter exit. The work of open blocks is finished first, and they are then exited, newest first.
 - Every call returns, because a stopping loop cancels all calls.
 - An exception in the caller's thread, such as KeyboardInterrupt, cancels the call and waits for it to finish,
   so no call continues unnoticed.
@@ -21,6 +21,7 @@ import asyncio
 import atexit
 import contextlib
 import os
+import socket
 import sys
 import threading
 import weakref
@@ -29,10 +30,13 @@ from concurrent.futures import CancelledError, Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Generic, ParamSpec, TypeVar
 
 from liftbridge.client._tracing.tracing import in_callers_trace
+from liftbridge.client._util.endings import Finisher, OrderlyExitError, is_orderly
+from liftbridge.client._util.exit_status import fail_at_exit
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.util.thread_stopping import raise_if_stopped
 
@@ -45,9 +49,11 @@ class BackgroundEventLoop:
 
     def __init__(self) -> None:
         self._worker = _shared_worker() if _threads_are_greenlets() else _LoopThread()
-        self._kept: _KeptTasks = {}
-        self._end = weakref.finalize(self, self._worker.leave, self._kept)
-        self._worker.start(self._kept)
+        self._user = _LoopUser()
+        self._end = weakref.finalize(self, self._worker.leave, self._user)
+        self._worker.start(self._user)
+        self.has_finished_work = False
+        """Whether the client was closed in order, so that nothing is left to do for its open blocks."""
 
     @property
     def forked(self) -> bool:
@@ -108,9 +114,13 @@ class BackgroundEventLoop:
         if self._worker.ends:
             self._worker.wait()
 
+    def finish_before_stop(self, finish: Finisher) -> None:
+        """Call `finish` when the loop stops. If it fails, so does the process, since no caller is left."""
+        self._user.finish = finish
+
     def keep(self, task: asyncio.Task[None]) -> None:
         """Register a task to be cancelled when the loop stops. Tasks are cancelled newest first."""
-        kept = self._kept
+        kept = self._user.kept
         kept[task] = None
         task.add_done_callback(lambda ended: kept.pop(ended, None))
 
@@ -131,10 +141,19 @@ class BlockingContextAdapter(Generic[T]):
         """Enter the context manager and return its value."""
         return self._loop.run(self._open)
 
-    def close(self, *, failed: bool) -> None:
-        """Exit the context manager, with an exception if the caller's block `failed`. This is idempotent."""
-        if not self._loop.forked:
-            self._loop.run(self._holder.close, failed)
+    def close(self, error: BaseException | None = None) -> None:
+        """Exit the context manager as the caller's block has ended, with `error`. This is idempotent."""
+        if self._loop.forked:
+            return
+        stand_in: type[Exception] | None = None
+        if error is not None:
+            stand_in = OrderlyExitError if is_orderly(error) else _WithBlockFailedError
+        try:
+            self._loop.run(self._holder.close, stand_in)
+        except KeyboardInterrupt as interruption:
+            if is_orderly(interruption):  # the block has continued to finish its work, and may have failed
+                self._holder.raise_failure()
+            raise
 
     async def _open(self) -> T:
         entered: asyncio.Future[T] = asyncio.get_running_loop().create_future()
@@ -161,7 +180,7 @@ class _AsyncContextManagerRunner(Generic[T]):
         self._manager = manager
         self._task: asyncio.Task[None] | None = None
         self._left = asyncio.Event()
-        self._failed = False
+        self._stand_in: type[Exception] | None = None
 
     def start(self, entered: asyncio.Future[T]) -> asyncio.Task[None]:
         if self._task is not None:
@@ -172,18 +191,23 @@ class _AsyncContextManagerRunner(Generic[T]):
         return self._task
 
     async def _hold(self, entered: asyncio.Future[T]) -> None:
-        with contextlib.suppress(_WithBlockFailedError):
+        with contextlib.suppress(_WithBlockFailedError, OrderlyExitError):
             async with self._manager as value:
                 entered.set_result(value)
                 await self._left.wait()
-                if self._failed:
-                    raise _WithBlockFailedError
+                if self._stand_in is not None:
+                    raise self._stand_in
 
-    async def close(self, failed: bool) -> None:
+    async def close(self, stand_in: type[Exception] | None) -> None:
         if self._task is not None and not self._left.is_set():
-            self._failed = failed
+            self._stand_in = stand_in
             self._left.set()
             await self._task
+
+    def raise_failure(self) -> None:
+        """Raise the exception of the context manager, if it has exited with one."""
+        if self._task is not None and self._task.done() and not self._task.cancelled():
+            self._task.result()
 
 
 class _WithBlockFailedError(Exception):
@@ -225,8 +249,34 @@ class _SubmittedCall(Generic[T]):
             self.future.set_result(task.result())
 
 
-_KeptTasks: TypeAlias = "dict[asyncio.Task[None], None]"
-"""The tasks registered with `BackgroundEventLoop.keep`, oldest first."""
+@dataclass(eq=False)
+class _LoopUser:
+    """What the thread has to end for one `BackgroundEventLoop`."""
+
+    kept: dict[asyncio.Task[None], None] = field(default_factory=dict)
+    """The tasks registered with `BackgroundEventLoop.keep`, oldest first."""
+    finish: Finisher | None = None
+
+    async def end(self) -> None:
+        """Finish the work of the open blocks, and then cancel their tasks, newest first."""
+        if self.finish is not None:
+            try:
+                await self.finish()
+            except Exception as error:  # there is no caller to raise it to
+                fail_at_exit(f"a client that was never closed could not finish its work: {error}")
+        while self.kept:
+            task, _ = self.kept.popitem()
+            await _cancel(task)
+
+
+class _EventLoop(asyncio.SelectorEventLoop):
+    """An event loop that can still resolve host names, and so reconnect, while the interpreter exits."""
+
+    async def getaddrinfo(self, host: Any, port: Any, **arguments: Any) -> Any:
+        try:
+            return await super().getaddrinfo(host, port, **arguments)
+        except RuntimeError:  # executors have shut down before the exit handlers run
+            return socket.getaddrinfo(host, port, **arguments)
 
 
 class _LoopThread:
@@ -238,9 +288,9 @@ class _LoopThread:
     def __init__(self) -> None:
         self.process = os.getpid()
         self.calls: set[_SubmittedCall[Any]] = set()
-        self._users: list[_KeptTasks] = []
+        self._users: list[_LoopUser] = []
         # Avoid `new_event_loop`, which trio-asyncio patches to return loops that run only inside Trio.
-        self._loop = asyncio.SelectorEventLoop()
+        self._loop = _EventLoop()
         self._ended = False
         self.ends = False
         """Whether the thread is stopping, and so no further `BackgroundEventLoop` may share it."""
@@ -249,14 +299,12 @@ class _LoopThread:
         self.thread = threading.Thread(target=self._run, name="liftbridge client", daemon=True)
         self._started = False
 
-    def start(self, kept: _KeptTasks) -> None:
+    def start(self, user: _LoopUser) -> None:
         """Register a `BackgroundEventLoop` as a user of this thread, and start the thread if necessary.
-
-        `kept` is the user's set of tasks, which also identifies it.
 
         Under gevent or eventlet, starting the thread may switch to other greenlets.
         """
-        self._users.append(kept)
+        self._users.append(user)
         if not self._started:
             self._started = True
             _workers.add(self)
@@ -287,21 +335,21 @@ class _LoopThread:
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(call.cancel)
 
-    def leave(self, kept: _KeptTasks) -> None:
+    def leave(self, user: _LoopUser) -> None:
         """Unregister a `BackgroundEventLoop`, and stop the thread if no other one uses it.
 
         This never waits, because the garbage collector may call it in any thread.
         """
-        others = [user for user in self._users if user is not kept]
+        others = [other for other in self._users if other is not user]
         if not others:
             self.stop()
             return
         self._users = others
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._cancel_kept, kept)
+            self._loop.call_soon_threadsafe(self._end_user, user)
 
-    def _cancel_kept(self, kept: _KeptTasks) -> None:
-        ending = self._loop.create_task(_cancel_newest_first(kept))
+    def _end_user(self, user: _LoopUser) -> None:
+        ending = self._loop.create_task(user.end())
         self._ending.add(ending)  # asyncio keeps only weak references to tasks
         ending.add_done_callback(self._ending.discard)
 
@@ -330,16 +378,11 @@ class _LoopThread:
 
     async def _serve(self) -> None:
         await self._stopped.wait()
-        for kept in reversed(self._users):
-            await _cancel_newest_first(kept)
+        for user in reversed(self._users):
+            await user.end()
+        await asyncio.gather(*self._ending)
         await _cancel(*(asyncio.all_tasks() - {asyncio.current_task()}))
         await self._loop.shutdown_asyncgens()
-
-
-async def _cancel_newest_first(kept: _KeptTasks) -> None:
-    while kept:
-        task, _ = kept.popitem()
-        await _cancel(task)
 
 
 async def _cancel(*tasks: asyncio.Task[Any]) -> None:

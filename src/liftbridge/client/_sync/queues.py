@@ -79,7 +79,7 @@ class Queue:
                 self._loop.call(
                     self._fetcher.abandon, error, is_shutdown=error is not None and is_shutdown(error)
                 )
-                self._held.close(failed=False)
+                self._held.close(error)
         if self._fetcher.spans is not None:
             self._fetcher.spans.leave()
 
@@ -131,8 +131,8 @@ def work(
             for_caller.run(supervisor, tasks)
         else:
             loop.run(supervisor.run, tasks)
-    if supervisor.failure is not None:
-        raise supervisor.failure
+        if supervisor.failure is not None:
+            raise supervisor.failure
 
 
 class _CallerThreadExecutor:

@@ -37,6 +37,7 @@ class BackgroundTaskGroup:
 
     Attributes:
         now: Returns the current time of the group's event loop.
+        loop_has_ended: Whether the event loop's shutdown cancelled the tasks while the block was open.
     """
 
     def __init__(self) -> None:
@@ -47,6 +48,7 @@ class BackgroundTaskGroup:
         self._task: object = None  # asyncio keeps only weak references to tasks
         self._loop: object = None
         self.now = current_clock()
+        self.loop_has_ended = False
 
     async def __aenter__(self) -> BackgroundTaskGroup:
         self._loop = _running_loop()
@@ -84,7 +86,10 @@ class BackgroundTaskGroup:
         try:
             async with anyio.create_task_group() as self._group:
                 self._opened.set()
-                await anyio.sleep_forever()
+                try:
+                    await anyio.sleep_forever()
+                finally:
+                    self.loop_has_ended = not self._group.cancel_scope.cancel_called
         except Exception as error:  # re-raised when the block exits
             self._failure = error
         finally:
@@ -214,7 +219,8 @@ async def call_when_readable(watched: socket.socket, callback: Callable[[], None
     `add_reader`, and under trio-asyncio a callback cannot access the event loop.
     """
     loop: Any = _running_loop()
-    if type(loop).__module__.partition(".")[0] in ("asyncio", "uvloop"):
+    # The synchronous client's loop is a subclass of asyncio's.
+    if type(loop).__module__.partition(".")[0] in ("asyncio", "uvloop", "liftbridge"):
         with suppress(NotImplementedError):
             loop.add_reader(watched.fileno(), callback)
             try:
