@@ -70,7 +70,8 @@ def test_value_survives_pickling(name):
         assert (copy_of(history), copy_of(history).truncated) == ([1], True)
     elif kind is lc.RoundRobin:
         partitioner = kind()
-        assert [partitioner("s", b"", b"", 3), copy_of(partitioner)("s", b"", b"", 3)] == [0, 1]
+        first = partitioner("s", b"", b"", 1000)
+        assert copy_of(partitioner)("s", b"", b"", 1000) == (first + 1) % 1000
     else:
         assert dataclasses.is_dataclass(kind) or issubclass(kind, tuple)
         parameters = inspect.signature(kind).parameters.values()
