@@ -204,6 +204,63 @@ groups:
           summary: "{{ $labels.instance }} does not report the lag of {{ $value }} positions of groups"
           description: Remove abandoned groups with `liftbridge group delete`, or raise http.metrics.max.partitions.
 
+      - alert: LiftbridgeQueueWithoutWorkers
+        expr: >-
+          sum by (job, group, stream) (max by (job, group, stream, partition) (liftbridge_queue_waiting_jobs)) > 0
+          unless max by (job, group, stream) (liftbridge_queue_workers) > 0
+          unless max by (job, group, stream) (liftbridge_queue_paused) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Queue {{ $labels.group }} of stream {{ $labels.stream }} has {{ $value }} waiting jobs and no worker"
+          description: Start a worker before retention removes the jobs. `liftbridge queue describe` shows them.
+
+      - alert: LiftbridgeQueueLags
+        expr: >-
+          sum by (job, group, stream) (max by (job, group, stream, partition) (liftbridge_queue_waiting_jobs)) > 1000
+          and sum by (job, group, stream) (max by (job, group, stream, partition) (liftbridge_queue_waiting_jobs))
+          > sum by (job, group, stream) (max by (job, group, stream, partition) (liftbridge_queue_waiting_jobs offset 15m))
+          and max by (job, group, stream) (liftbridge_queue_workers) > 0
+          unless max by (job, group, stream) (liftbridge_queue_paused) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Queue {{ $labels.group }} falls behind on stream {{ $labels.stream }}: {{ $value }} jobs"
+          description: Its workers finish fewer jobs than are published. Add workers.
+
+      # The age of the oldest job would not do, because it includes the time for which a job was delayed.
+      - alert: LiftbridgeQueueStuck
+        expr: >-
+          sum by (job, group, stream) (max by (job, group, stream, partition) (liftbridge_queue_waiting_jobs)) > 0
+          and max by (job, group, stream) (liftbridge_queue_workers) > 0
+          unless max by (job, group, stream) (liftbridge_queue_paused) > 0
+          unless sum by (job, group, stream) (increase(liftbridge_queue_done_total[5m])) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Queue {{ $labels.group }} is stuck on stream {{ $labels.stream }}"
+          description: Its workers have completed no job for half an hour while others wait. Check their logs.
+
+      # Two deaths stay below the threshold, although `increase` extrapolates.
+      - alert: LiftbridgeJobsDying
+        expr: >-
+          sum by (job, group, stream) (increase(liftbridge_queue_dead_letters_total[15m])) > 2.5
+          and sum by (job, group, stream) (increase(liftbridge_queue_dead_letters_total[15m]))
+          > sum by (job, group, stream) (increase(liftbridge_queue_done_total[15m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Most jobs of queue {{ $labels.group }} on stream {{ $labels.stream }} die"
+          description: "`liftbridge queue dead` shows why. Retry them when the cause is fixed."
+
+      - alert: LiftbridgeQueueMetricsIncomplete
+        expr: liftbridge_series_omitted{kind="queue"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not report the jobs of {{ $value }} partitions of queues"
+          description: Delete unused queues, or raise http.metrics.max.partitions.
+
       - alert: LiftbridgeQueueBlocked
         expr: liftbridge_queues_blocked > 0
         for: 1m

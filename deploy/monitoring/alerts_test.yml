@@ -256,3 +256,117 @@ tests:
             exp_annotations:
               summary: a:9300 has truncated 4 committed messages after an unclean election
               description: "`liftbridge cluster status` and the server's log say where they are kept."
+
+  - name: healthy queues
+    interval: 1m
+    input_series:
+      # It works through a backlog, and one job in a hundred dies.
+      - {series: 'liftbridge_queue_waiting_jobs{job="liftbridge", instance="a:9300", group="busy", stream="s", partition="0"}', values: "9000-100x60"}
+      - {series: 'liftbridge_queue_workers{job="liftbridge", instance="a:9300", group="busy", stream="s", partition="0"}', values: "2x60"}
+      - {series: 'liftbridge_queue_done_total{job="liftbridge", instance="a:9300", group="busy", stream="s", partition="0"}', values: "0+100x60"}
+      - {series: 'liftbridge_queue_dead_letters_total{job="liftbridge", instance="a:9300", group="busy", stream="s", partition="0"}', values: "0+1x60"}
+      # It has neither jobs nor workers, and two of its jobs have died.
+      - {series: 'liftbridge_queue_waiting_jobs{job="liftbridge", instance="a:9300", group="idle", stream="s", partition="0"}', values: "0x60"}
+      - {series: 'liftbridge_queue_workers{job="liftbridge", instance="a:9300", group="idle", stream="s", partition="0"}', values: "0x60"}
+      - {series: 'liftbridge_queue_done_total{job="liftbridge", instance="a:9300", group="idle", stream="s", partition="0"}', values: "7x60"}
+      - {series: 'liftbridge_queue_dead_letters_total{job="liftbridge", instance="a:9300", group="idle", stream="s", partition="0"}', values: "0x40 2x19"}
+      # An operator has paused these two.
+      - {series: 'liftbridge_queue_waiting_jobs{job="liftbridge", instance="a:9300", group="paused", stream="s", partition="0"}', values: "2000+100x60"}
+      - {series: 'liftbridge_queue_workers{job="liftbridge", instance="a:9300", group="paused", stream="s", partition="0"}', values: "1x60"}
+      - {series: 'liftbridge_queue_paused{job="liftbridge", instance="a:9300", group="paused", stream="s", partition="0"}', values: "1x60"}
+      - {series: 'liftbridge_queue_waiting_jobs{job="liftbridge", instance="a:9300", group="stopped", stream="s", partition="0"}', values: "5x60"}
+      - {series: 'liftbridge_queue_workers{job="liftbridge", instance="a:9300", group="stopped", stream="s", partition="0"}', values: "0x60"}
+      - {series: 'liftbridge_queue_paused{job="liftbridge", instance="a:9300", group="stopped", stream="s", partition="0"}', values: "1x60"}
+      # Its partition gets another leader, which continues the counters.
+      - {series: 'liftbridge_queue_waiting_jobs{job="liftbridge", instance="a:9300", group="moved", stream="s", partition="0"}', values: "5x40 stale"}
+      - {series: 'liftbridge_queue_workers{job="liftbridge", instance="a:9300", group="moved", stream="s", partition="0"}', values: "1x40 stale"}
+      - {series: 'liftbridge_queue_done_total{job="liftbridge", instance="a:9300", group="moved", stream="s", partition="0"}', values: "0+10x40 stale"}
+      - {series: 'liftbridge_queue_dead_letters_total{job="liftbridge", instance="a:9300", group="moved", stream="s", partition="0"}', values: "900x40 stale"}
+      - {series: 'liftbridge_queue_waiting_jobs{job="liftbridge", instance="b:9300", group="moved", stream="s", partition="0"}', values: "_x41 5x19"}
+      - {series: 'liftbridge_queue_workers{job="liftbridge", instance="b:9300", group="moved", stream="s", partition="0"}', values: "_x41 0 1x18"}
+      - {series: 'liftbridge_queue_done_total{job="liftbridge", instance="b:9300", group="moved", stream="s", partition="0"}', values: "_x41 410+10x19"}
+      - {series: 'liftbridge_queue_dead_letters_total{job="liftbridge", instance="b:9300", group="moved", stream="s", partition="0"}', values: "_x41 900x19"}
+      - {series: 'liftbridge_series_omitted{job="liftbridge", instance="a:9300", kind="queue"}', values: "0x60"}
+    alert_rule_test:
+      - {eval_time: 50m, alertname: LiftbridgeQueueWithoutWorkers}
+      - {eval_time: 50m, alertname: LiftbridgeQueueLags}
+      - {eval_time: 50m, alertname: LiftbridgeQueueStuck}
+      - {eval_time: 50m, alertname: LiftbridgeJobsDying}
+      - {eval_time: 50m, alertname: LiftbridgeQueueMetricsIncomplete}
+
+  - name: a queue loses its workers, and gets one again
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_queue_waiting_jobs{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "0x4 5000x25 0x9"}
+      - {series: 'liftbridge_queue_workers{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "1x4 0x24 1x10"}
+      - {series: 'liftbridge_queue_paused{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "0x40"}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: LiftbridgeQueueWithoutWorkers}
+      - eval_time: 25m
+        alertname: LiftbridgeQueueWithoutWorkers
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, group: g, stream: s}
+            exp_annotations:
+              summary: "Queue g of stream s has 5000 waiting jobs and no worker"
+              description: "Start a worker before retention removes the jobs. `liftbridge queue describe` shows them."
+      - {eval_time: 31m, alertname: LiftbridgeQueueWithoutWorkers}
+
+  - name: a queue whose workers are too slow
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_queue_waiting_jobs{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "1000+100x60"}
+      - {series: 'liftbridge_queue_workers{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "1x60"}
+      - {series: 'liftbridge_queue_done_total{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "0+10x60"}
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: LiftbridgeQueueLags
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, group: g, stream: s}
+            exp_annotations:
+              summary: "Queue g falls behind on stream s: 5000 jobs"
+              description: "Its workers finish fewer jobs than are published. Add workers."
+      - {eval_time: 40m, alertname: LiftbridgeQueueStuck}
+
+  - name: a queue whose worker hangs
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_queue_waiting_jobs{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "5x60"}
+      - {series: 'liftbridge_queue_workers{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "1x60"}
+      - {series: 'liftbridge_queue_done_total{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "0+10x10 100x49"}
+    alert_rule_test:
+      - {eval_time: 35m, alertname: LiftbridgeQueueStuck}
+      - eval_time: 50m
+        alertname: LiftbridgeQueueStuck
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, group: g, stream: s}
+            exp_annotations:
+              summary: "Queue g is stuck on stream s"
+              description: "Its workers have completed no job for half an hour while others wait. Check their logs."
+
+  - name: jobs that all die for a while
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_queue_done_total{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "100x20 100+10x39"}
+      - {series: 'liftbridge_queue_dead_letters_total{job="liftbridge", instance="a:9300", group="g", stream="s", partition="0"}', values: "0+2x20 40x39"}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: LiftbridgeJobsDying
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, group: g, stream: s}
+            exp_annotations:
+              summary: "Most jobs of queue g on stream s die"
+              description: "`liftbridge queue dead` shows why. Retry them when the cause is fixed."
+      - {eval_time: 30m, alertname: LiftbridgeJobsDying}
+
+  - name: more queues than the metrics report
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_series_omitted{job="liftbridge", instance="a:9300", kind="queue"}', values: "4x30"}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: LiftbridgeQueueMetricsIncomplete
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, instance: "a:9300", kind: queue}
+            exp_annotations:
+              summary: "a:9300 does not report the jobs of 4 partitions of queues"
+              description: "Delete unused queues, or raise http.metrics.max.partitions."
