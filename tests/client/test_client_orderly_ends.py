@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import sys
 import textwrap
+from concurrent.futures import ThreadPoolExecutor
 
 import anyio
 import pytest
-from calls import fresh
+from calls import fresh, until
 from client_support import both_backends, run, set_options
 from forked_programs import program
 from harness import Server
@@ -343,3 +344,31 @@ def test_worker_that_cannot_store_its_last_result_fails(relay, plain):
     done = run_to_end(STOPPED_WORKER, relay.address, filled(plain, 1), cut=relay)
     assert done.status == 1
     assert "before the results of 1 jobs were stored" in done.err
+
+
+def test_member_stores_no_position_when_a_publisher_fails_as_the_client_closes(server, plain, stream):
+    plain.create_stream(output := fresh())
+    plain.set_readonly(output)
+    for value in b"first", b"second":
+        plain.publish(stream, value)
+    client = sync.connect(server.address)
+    member = client.consumer(stream, "only", streams=[stream], start="earliest", checkpoint_interval=0)
+    publisher = client.publisher(output)
+    messages = member.__enter__()
+    publisher.__enter__().send(next(messages).value)
+    next(messages)
+    with pytest.raises(lc.PartitionReadonlyError):
+        client.close()
+    with plain.consumer(stream, "only", streams=[stream], start="earliest") as messages:
+        assert next(messages).offset == 0
+
+
+def test_member_that_waits_while_the_client_closes_does_not_seem_to_be_at_its_end(server, stream):
+    client = sync.connect(server.address)
+    member = client.consumer(stream, streams=[stream])
+    messages = member.__enter__()
+    with ThreadPoolExecutor(1) as pool:
+        batch = pool.submit(messages.batch)
+        until(lambda: messages._original._inbox._program_waits)
+        client.close()
+        assert isinstance(batch.exception(), lc.ClientClosedError)

@@ -861,8 +861,9 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             consumer._warn_after_error()
             raise
         finally:
-            with anyio.CancelScope(shield=True):
-                await consumer.leave(must_store=must_store)
+            if not self._open_blocks.has_lost_messages:
+                with anyio.CancelScope(shield=True):
+                    await consumer.leave(must_store=must_store)
 
     # -- cursors ---------------------------------------------------------------------------------------
 

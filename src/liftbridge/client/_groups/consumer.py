@@ -107,6 +107,7 @@ class Consumer:
         self._last_batch = 0, 0.0  # its length, and when it was returned
         self._ended = False
         self._closed = False
+        self._is_client_closing = False
         self._stopped = anyio.Event()
 
     @property
@@ -240,6 +241,8 @@ class Consumer:
         if self._time_slice.expired():
             await self._time_slice.checkpoint()
         while True:
+            if self._is_client_closing:
+                raise ClientClosedError("the client was closed while its consumer was being read")
             inbox.request(size)
             if (notice := inbox.next_notice()) is not None:
                 return notice
@@ -306,6 +309,7 @@ class Consumer:
 
     async def _finish(self) -> None:
         """Stop reading and leave, because the client closes while the block is open."""
+        self._is_client_closing = True
         self._running.cancel()  # otherwise the next heartbeat would join the group again
         await self._stopped.wait()
         await self._driver.leave_finally(must_store=True)

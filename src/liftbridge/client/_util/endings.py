@@ -62,12 +62,14 @@ class OpenBlocks:
 
     Attributes:
         has_finished: Whether `finish_all` has succeeded.
+        has_lost_messages: Whether a publisher has failed in `finish_all`. Members then store no positions.
     """
 
     def __init__(self) -> None:
         self._publishers: list[Finisher] = []
         self._readers: list[Finisher] = []
         self.has_finished = False
+        self.has_lost_messages = False
 
     @contextmanager
     def registered(self, finish: Finisher, *, is_publisher: bool = False) -> Iterator[None]:
@@ -83,7 +85,8 @@ class OpenBlocks:
     async def finish_all(self) -> None:
         """Finish the work of all open blocks, and then raise the first error.
 
-        Publishers come first, because a position or a job's result vouches for what its handler has sent.
+        Publishers come first. If one fails, members and workers are left unfinished, because their input
+        may be the source of the lost messages, and has to be delivered again.
         """
         errors: list[Exception] = []
 
@@ -98,8 +101,9 @@ class OpenBlocks:
                 async with anyio.create_task_group() as tasks:
                     for finish in finishers:
                         tasks.start_soon(protected(finish_one), finish)
-        if errors:
-            raise errors[0]
+            if errors:
+                self.has_lost_messages |= finishers is self._publishers
+                raise errors[0]
         self.has_finished = True
 
     def forget_all(self) -> None:
