@@ -53,6 +53,9 @@ def replicas_report(cause):
         (replicas_report("mirror_of_a_later_version"), "1 mirror does not copy", False),
         ({"risks": (PlacementRisk("zone_shared", "why", "", ()),)}, "why", False),
         ({"risks": (PlacementRisk("few_replicas", "why", "", ()),)}, "", False),
+        ({"risks": (PlacementRisk("no_worker", "why", "", ()),)}, "", False),
+        ({"risks": (PlacementRisk("jobs_dying", "why", "", ()),)}, "", False),
+        ({"risks": (PlacementRisk("no_member", "why", "", ()),)}, "", False),
     ],
 )
 def test_summary_level_and_waiting_agree(fields, summary, is_awaited):

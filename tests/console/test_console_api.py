@@ -18,7 +18,9 @@ def publish(stubs, stream, count, partition=0, **fields):
 def test_the_overview_says_that_all_is_well(console, shared):
     # The first poll may have seen the internal streams before they had leaders.
     found = until(lambda: (overview := console.get("overview"))["level"] == "good" and overview)
-    assert [each for each in found["findings"] if not each["queues"]] == []  # other tests leave dead jobs
+    # Other tests leave dead jobs, and groups without members.
+    others = [each for each in found["findings"] if not each["key"].startswith("unattended:no_member:")]
+    assert [each for each in others if not each["queues"]] == []
     assert [server["id"] for server in found["servers"]] == [shared.server_id]
     assert found["servers"][0]["controller"]
     assert found["totals"]["servers"] == 1

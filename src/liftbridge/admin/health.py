@@ -5,7 +5,8 @@ Partitions or servers that share a cause are merged into one finding.
 Invariants:
 - A cluster is healthy if no finding has a `summary`, and `--wait` ends when none has anything `pending`.
 - A state that an operator requested, such as a drained server, has no summary.
-- Neither has a stuck group, because a failing application must not hold up the maintenance of servers.
+- Neither has a stuck group or work that nobody does, because an application that fails or is not running
+  must not hold up the maintenance of servers.
 - A status lists only some of the troubled partitions, so its counts decide wherever it has them.
 """
 
@@ -21,7 +22,7 @@ from liftbridge.admin.command_line import CommandLine, switch
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.formatting import listed, plain
 from liftbridge.admin.upgrade import describe_upgrade, describe_versions
-from liftbridge.protocol.names import NOT_JOINED_CAUSE, SILENT_CAUSE
+from liftbridge.protocol.names import NOT_JOINED_CAUSE, SILENT_CAUSE, UNATTENDED_CAUSES
 from liftbridge.util.formatting import counted
 
 if TYPE_CHECKING:
@@ -414,7 +415,7 @@ def _stuck_groups(status: ClusterStatus) -> Iterator[HealthFinding]:
 
 
 def _risks(status: ClusterStatus) -> Iterator[HealthFinding]:
-    """Yield what would not survive the loss of a zone or machine."""
+    """Yield what would not survive the loss of a zone or machine, and the work that nobody does."""
     for risk in status.risks:
         # The other risks follow from the number of replicas, zones or machines, which may be intended.
         is_problem = risk.cause == "zone_shared"
@@ -422,8 +423,11 @@ def _risks(status: ClusterStatus) -> Iterator[HealthFinding]:
         names += ["others"] if len(risk.partitions) > len(names) else []
         named = f" ({listed(names)})" if names else ""
         label = "By choice" if risk.cause == "one_replica_chosen" else "At risk"
+        key = f"risk:{risk.cause}"
+        if risk.cause in UNATTENDED_CAUSES:
+            label, key = "Not done", f"unattended:{risk.cause}:{risk.reason}"
         yield HealthFinding(
-            f"risk:{risk.cause}",
+            key,
             "warn" if is_problem else "note",
             _sentence(risk.reason).rstrip("."),
             advice=_sentence(risk.advice).replace("`", ""),

@@ -8,15 +8,20 @@ from liftbridge.admin.health import HealthFinding, findings_of
 from liftbridge.client import Metadata
 from liftbridge.console.snapshot import ClusterSnapshot
 from liftbridge.console.wording import counted
+from liftbridge.protocol.names import JOBS_DYING_CAUSE, NO_WORKER_CAUSE
 
 LEVELS = ("bad", "warn", "note")
 _MAX_NAMED_PARTITIONS = 20
+# The overview has its own notes for these, with the numbers of jobs and links to the queues (`queues.py`).
+_QUEUE_KEYS = (f"unattended:{NO_WORKER_CAUSE}:", f"unattended:{JOBS_DYING_CAUSE}:")
 
 
 def shown_findings(snapshot: ClusterSnapshot) -> tuple[HealthFinding, ...]:
     """Return the findings of a snapshot without their consequences, the most severe first."""
     found = _of_metadata(snapshot.metadata) if snapshot.status is None else findings_of(snapshot.status)
-    causes = (finding for finding in found if not finding.is_consequence)
+    causes = (
+        finding for finding in found if not (finding.is_consequence or finding.key.startswith(_QUEUE_KEYS))
+    )
     return tuple(sorted(causes, key=lambda finding: LEVELS.index(finding.level)))
 
 

@@ -27,6 +27,11 @@ UNREACHABLE = "liftbridge-unreachable"
 SILENT_CAUSE = "silent"
 # The cause of the problem that is reported for a bootstrap peer that has never joined the cluster.
 NOT_JOINED_CAUSE = "not_joined"
+# The causes of the risks in a status that describe work that nobody does.
+NO_WORKER_CAUSE = "no_worker"
+JOBS_DYING_CAUSE = "jobs_dying"
+NO_MEMBER_CAUSE = "no_member"
+UNATTENDED_CAUSES = (NO_WORKER_CAUSE, JOBS_DYING_CAUSE, NO_MEMBER_CAUSE)
 
 ACTIVITY_STREAM = "__activity"
 CURSORS_STREAM = "__cursors"

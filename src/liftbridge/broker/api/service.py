@@ -10,6 +10,7 @@ Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_ev
 from __future__ import annotations
 
 import ssl
+from collections.abc import Iterator
 
 import trio
 
@@ -62,6 +63,7 @@ from liftbridge.broker.services import BaseServerService, ServerProblem, ServerS
 from liftbridge.broker.status.explaining import ExplainHandler
 from liftbridge.broker.status.reports import HealthReportCollector
 from liftbridge.broker.status.stream_readers import DescribeReadersHandler
+from liftbridge.broker.status.unattended import UnattendedWorkCollector
 from liftbridge.broker.stream_admin.creation import StreamCreator
 from liftbridge.broker.stream_admin.editing import StreamEditor
 from liftbridge.broker.stream_admin.purging import StreamPurger
@@ -107,7 +109,8 @@ class ApiService(BaseServerService):
         self._erasing = EraseHandler(services)
         self._describer = StreamDescriber(services)
         self._stuck_groups = StuckGroupDetector()
-        self._reports = HealthReportCollector(services, self._stuck_groups)
+        unattended = UnattendedWorkCollector(cluster, self._unattended_work)
+        self._reports = HealthReportCollector(services, self._stuck_groups, unattended)
         self._losses = GroupLossCounter()
         self._explaining = ExplainHandler(services)
         authorizer = services[AccessControlService].authorizer
@@ -298,6 +301,12 @@ class ApiService(BaseServerService):
         return [
             problem for problems in self._queue_problems().values() for problem in problems[:MAX_REPORTED]
         ]
+
+    def _unattended_work(self) -> Iterator[cluster_pb2.PlacementRisk]:
+        if self._queues is not None:
+            yield from self._queues.unattended()
+        if self._group_lags is not None:
+            yield from self._group_lags.unattended()
 
     def _queue_problems(self) -> dict[str, list[ServerProblem]]:
         return by_cause(self._partitions.replicas, () if self._queues is None else self._queues.loaded())

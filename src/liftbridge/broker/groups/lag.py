@@ -10,7 +10,10 @@ of `__cursors` are paused, and the task must not keep resuming them. The positio
 cannot change, so the task reuses those that it last read, except after a restart, a leader change or the
 deletion of one of their streams.
 
-Without an HTTP endpoint, the task observes only groups that have had members lately.
+Without an HTTP endpoint, the task observes only groups that have had members since this server started.
+
+A group is unattended in a partition if two consecutive refreshes find lag and no member, so members that
+restart are not reported. Neither are the positions that a mirror copies, whose members read the source.
 
 Tests: tests/system/server/test_server_group_admin.py.
 """
@@ -18,12 +21,14 @@ Tests: tests/system/server/test_server_group_admin.py.
 from __future__ import annotations
 
 import logging
+import shlex
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import trio
 
 from liftbridge.broker.cursors.listing import ClusterCursorLister, ConsumerGroupPositions
-from liftbridge.broker.cursors.store import partition_of_cursor
+from liftbridge.broker.cursors.store import NO_POSITION, partition_of_cursor
 from liftbridge.broker.groups.admin import owners_of, reader_position, with_unread
 from liftbridge.broker.groups.backlogs import BacklogLookup, ReaderPosition
 from liftbridge.broker.groups.stuck import GroupProgress, StuckGroupDetector
@@ -32,12 +37,13 @@ from liftbridge.broker.stream_info.offsets import PartitionOffsetLookup
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.metadata.validation import CURSORS_STREAM
-from liftbridge.protocol.names import GROUP_CURSORS
+from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
+from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.names import GROUP_CURSORS, NO_MEMBER_CAUSE
 from liftbridge.util.prometheus import MetricFamilies
 
 REFRESH_INTERVAL = 10.0
-# How long a group is still observed after its last member has left, which may be about to restart.
+# How long a group without members is still observed if this server stores none of its positions.
 ABSENCE_SECONDS = 600.0
 
 logger = logging.getLogger("liftbridge.groups")
@@ -75,6 +81,8 @@ class GroupLagMonitor:
         self._detector = detector
         self._active_at: dict[str, float] = {}
         self._cached: dict[int, _CachedPositions] = {}
+        self._without_member: set[ReaderPosition] = set()
+        self._unattended: set[ReaderPosition] = set()
         self._problem = ""
 
     async def run(self) -> None:
@@ -88,6 +96,7 @@ class GroupLagMonitor:
         self._active_at = {name: at for name, at in self._active_at.items() if now - at < ABSENCE_SECONDS}
         self._active_at.update(dict.fromkeys(self._state.groups, now))
         stored = await self._own_positions()
+        self._active_at.update(dict.fromkeys(self._active_at.keys() & stored.by_group.keys(), now))
         readers = await self._readers(stored)
         bounds = await self._offsets.bounds(
             {reader.where[0] for reader in readers} & self._state.streams.keys()
@@ -95,12 +104,30 @@ class GroupLagMonitor:
         backlogs = await self._backlogs.after(readers, bounds)
         owners = {name: owners_of(self._state.groups.get(name)) async for name in in_slices(stored.by_group)}
         progress = []
+        without_member = set()
         async for reader, backlog in in_slices(backlogs.items()):
             owner = owners[reader.group].get(reader.where, "")
             commit_ns = stored.commit_ns.get((reader.group, reader.where), 0)
             progress.append(GroupProgress(reader, backlog, owner, commit_ns))
+            if backlog.messages and reader.offset != NO_POSITION and reader.group not in self._state.groups:
+                without_member.add(reader)
         self.current = progress
+        self._unattended = without_member & self._without_member
+        self._without_member = without_member
         self._detector.observe(progress, REFRESH_INTERVAL)
+
+    def unattended(self) -> Iterator[cluster_pb2.PlacementRisk]:
+        """Yield an entry for each partition in which a group has lag and no member."""
+        for (name, partition), _, group in self._unattended:
+            stream = self._state.streams.get(name)
+            if stream is None or stream.mirror is not None or group in self._state.groups:
+                continue
+            yield cluster_pb2.PlacementRisk(
+                cause=NO_MEMBER_CAUSE,
+                reason=f"group {shown(group)} has unread messages and no member",
+                advice=f"start a member, or see `liftbridge group describe {shlex.quote(group)}`",
+                partitions=[cluster_pb2.PlacementRisk.Partition(stream=name, partition=partition)],
+            )
 
     def add_metrics(self, families: MetricFamilies, limit: int) -> None:
         """Add the series of at most `limit` positions. Stuck ones and those with losses come first."""

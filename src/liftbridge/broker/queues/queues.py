@@ -26,6 +26,7 @@ from liftbridge.broker.queues.leaders import PartitionLeaderClient, deposed
 from liftbridge.broker.queues.loading import BackgroundLoader
 from liftbridge.broker.queues.running import QueueDependencies, RunningQueue, now
 from liftbridge.broker.queues.store import QueueStateStore
+from liftbridge.broker.queues.unattended import QueueObserver, has_workers
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.model import PartitionRecord, is_unfinished
@@ -39,7 +40,7 @@ from liftbridge.core.queues.stored import HEAD, decode
 from liftbridge.core.queues.table import MAX_GROUPS, Answer, Request
 from liftbridge.core.queues.transfer import is_copy
 from liftbridge.net.rpc import RpcFailedError, rpc_error
-from liftbridge.proto import queue_pb2
+from liftbridge.proto import cluster_pb2, queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
@@ -75,6 +76,7 @@ class QueueManager:
         # The queue names last read from each `__cursors` partition.
         self._names: dict[int, Sequence[pb.Name]] = {}
         self._described: dict[QueueKey, queue_pb2.QueuePartition] = {}
+        self._observers: dict[QueueKey, QueueObserver] = {}
         self._stopping = False
         self.leaders.controller.subscribe(self._on_operation, self._on_snapshot)
         tasks.start_soon(retrying, "queue", self._refresh_regularly)
@@ -139,6 +141,7 @@ class QueueManager:
             text = "%s has lost messages that queue %s had read; the queue continues at offset %d"
             logger.warning(text, partition, shown(key[2]), state.next)
         queue = self._running[key] = RunningQueue(partition, leader_role, fence, core, self._services)
+        self._observers[key] = QueueObserver()
         self._tasks.start_soon(run_contained, "queue", partial(self._run, key, queue), _subject(key))
         await queue.stored()
 
@@ -178,6 +181,7 @@ class QueueManager:
         finally:
             if self._running.get(key) is queue:
                 del self._running[key]
+                del self._observers[key]
 
     async def stop(self) -> None:
         """Persist the job results received so far and the pending dead letters, then end all worker calls."""
@@ -238,8 +242,11 @@ class QueueManager:
             for queue in self.loaded():
                 key = queue.name.stream, queue.name.partition, queue.name.group
                 with _refreshing(_subject(key)):
-                    if self._config.http.listen is not None:
-                        described[key] = await describe(queue.core.state, queue.partition, queue.limit)
+                    state = queue.core.state
+                    observer = self._observers[key]
+                    if self._config.http.listen is not None or not has_workers(state):
+                        described[key] = await describe(state, queue.partition, queue.limit)
+                    observer.observe(state, described.get(key))
                     await extend_retention(self._config, self.leaders.controller, key[0], edited=False)
             self._described = described
             await trio.sleep(REFRESH_INTERVAL)
@@ -271,6 +278,12 @@ class QueueManager:
                 queue.end(rpc_error(Reason.UNAVAILABLE, f"{queue} has stopped here; call again"))
             else:
                 yield queue
+
+    def unattended(self) -> Iterator[cluster_pb2.PlacementRisk]:
+        """Yield an entry for each partition in which a queue has no worker, or its jobs keep dying."""
+        for key, queue in self._running.items():
+            if queue.runs:
+                yield from self._observers[key].risks(queue.core.state, *key)
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         """Add the queue metrics from the last refresh."""

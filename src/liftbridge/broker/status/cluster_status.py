@@ -62,13 +62,18 @@ async def describe_cluster(
         await controller.refresh(REFRESH_TIMEOUT)
         controller_node = core.leader
     upgrade_status = cluster_pb2.UpgradeStatus()
+    unattended: list[cluster_pb2.PlacementRisk] = []
 
     async def describe_upgrade() -> None:
         upgrade_status.CopyFrom(await upgrade.status())
 
-    # Run both queries concurrently, because each may have to wait for an unresponsive server.
+    async def find_unattended() -> None:
+        unattended.extend(await reports.unattended.of_all())
+
+    # Run the queries concurrently, because each may have to wait for an unresponsive server.
     async with trio.open_nursery() as nursery:
         nursery.start_soon(describe_upgrade)
+        nursery.start_soon(find_unattended)
         health, silent = await reports.of_all()
     brokers = [each for each in state.brokers.values() if each.state is not BrokerState.REMOVED]
     response = cluster_pb2.StatusResponse(
@@ -128,6 +133,7 @@ async def describe_cluster(
             )
     _describe_problems(response, state, health, controller.broker)
     _describe_risks(response, state, brokers, health)
+    response.risks.extend(unattended)
     return response
 
 

@@ -28,6 +28,7 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.requests import NOTHING, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.status.unattended import UnattendedWorkCollector
 from liftbridge.broker.stream_info.problems import MAX_LISTED, blocked_elections, partition_problem
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.proto import cluster_pb2
@@ -41,7 +42,10 @@ _OF_METADATA = (PartitionProblemCause.NO_LEADER, PartitionProblemCause.TOO_FEW_I
 class HealthReportCollector:
     """The collector of the problems of this server and all others."""
 
-    def __init__(self, services: ServiceRegistry, stuck_groups: StuckGroupDetector) -> None:
+    def __init__(
+        self, services: ServiceRegistry, stuck_groups: StuckGroupDetector, unattended: UnattendedWorkCollector
+    ) -> None:
+        self.unattended = unattended
         self._stuck_groups = stuck_groups
         self._services = services
         self._access = services[AccessControlService]

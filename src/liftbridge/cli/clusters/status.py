@@ -22,6 +22,7 @@ from liftbridge.admin.streams.contents import problem_document
 from liftbridge.admin.upgrade import describe_versions, upgrade_document
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
+from liftbridge.protocol.names import UNATTENDED_CAUSES
 from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
@@ -149,6 +150,16 @@ async def _wait_until_healthy(client: lc.Client) -> ClusterStatus:
     return found
 
 
+def _verdict_on_healthy(found: ClusterStatus) -> str:
+    """Return the start of the first line for healthy servers, whose applications may still need attention."""
+    concerns = []
+    if stuck := len({each.group for each in found.stuck_groups}):
+        concerns.append(f"{counted(stuck, 'group')} {'is' if stuck == 1 else 'are'} stuck")
+    if any(risk.cause in UNATTENDED_CAUSES for risk in found.risks):
+        concerns.append("some work is not being done")
+    return f"The servers are well, but {' and '.join(concerns)}" if concerns else "All is well"
+
+
 def _show(output: CommandOutput, found: ClusterStatus, wrong: Sequence[str]) -> None:
     if output.as_json:
         output.document(_status_document(found, healthy=not wrong))
@@ -160,9 +171,7 @@ def _show(output: CommandOutput, found: ClusterStatus, wrong: Sequence[str]) -> 
             counted(found.partitions, "partition"),
         )
     )
-    verdict = "All is well"
-    if stuck := len({each.group for each in found.stuck_groups}):
-        verdict = f"The servers are well, but {counted(stuck, 'group')} {'is' if stuck == 1 else 'are'} stuck"
+    verdict = _verdict_on_healthy(found)
     output.line(output.bold(f"Not all is well: {'; '.join(wrong)}." if wrong else f"{verdict}: {size}."))
     if found.controller:
         output.line(f"{plain(found.controller)} is the controller.")

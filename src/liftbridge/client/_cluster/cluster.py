@@ -210,7 +210,8 @@ class ClusterStatus:
     upgrade: UpgradeStatus | None = None
     """The upgrade status, or None if the responding server is too old to know about the upgrade."""
     risks: tuple[PlacementRisk, ...] = ()
-    """What would not survive the loss of one zone or machine."""
+    """What would not survive the loss of one zone or machine, and the work that nobody does, which has the
+    causes `no_worker`, `jobs_dying` and `no_member`."""
     stuck_groups: tuple[StuckGroup, ...] = ()
     """The partitions in which consumer groups are stuck. They do not make the cluster unhealthy."""
 
