@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import inspect
 import os
@@ -12,6 +13,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 
 import pytest
 from calls import TIMEOUT, fresh
@@ -211,6 +213,23 @@ def test_ctrl_c_interrupts_a_read_without_losing_messages(client):
             client.publish(name, b"%d" % number)
             assert next(messages).value == b"%d" % number
     assert not client._loop._worker.calls
+
+
+def test_task_of_a_call_is_not_freed_in_the_callers_thread():
+    """Its weakref callbacks would run there, and Python would discard a KeyboardInterrupt in them."""
+    threads = []
+
+    async def watch_own_task():
+        weakref.finalize(asyncio.current_task(), lambda: threads.append(threading.current_thread()))
+
+    loop = sync_loop.BackgroundEventLoop()
+    try:
+        for _ in range(20):
+            loop.run(watch_own_task)
+    finally:
+        loop.stop()
+    assert len(threads) == 20
+    assert threading.current_thread() not in threads
 
 
 def test_garbage_collected_client_ends_its_thread(server):

@@ -189,15 +189,22 @@ def test_message_above_the_limit_is_an_error(server, large):
 
 
 INTERRUPTED = """
-import sys, time
+import gc, sys, time
 import duckdb, polars, pyarrow
 from liftbridge.client.sync import Options, connect
 
-def stall(_):
-    rows.on_progress = None
+gc.disable()  # a collection runs the finalizers of any library, in which Python discards KeyboardInterrupt
+
+def stall(done):
     print(flush=True)
     input()
-    print(flush=True)
+    rows.on_progress = lambda now: report_waiting(done, now)
+
+def report_waiting(before, done):
+    rows.on_progress = lambda now: report_waiting(done, now)
+    if done == before:  # the query has used up what it had read ahead
+        rows.on_progress = None
+        print("waits", flush=True)
 
 for query in sys.stdin:
     rows = connect(sys.argv[1], options=Options(retry_timeout=1e6)).table(sys.argv[2])
@@ -228,7 +235,7 @@ def test_ctrl_c_ends_a_query_that_waits_for_a_server(server, large, duckdb):
             assert running.stdout.readline() == "\n", query
             relay.cut(refuse=True)
             print(file=running.stdin, flush=True)
-            assert running.stdout.readline() == "\n", query
+            assert running.stdout.readline() == "waits\n", query
             running.process.send_signal(signal.SIGINT)
             assert running.stdout.readline() == "KeyboardInterrupt\n", query
         assert running.finish() == (0, "", "")

@@ -235,12 +235,15 @@ class _SubmittedCall(Generic[T]):
 
     def cancel(self) -> None:
         """Cancel the coroutine. `future` completes only after the coroutine has finished."""
-        if self._task is None:  # the caller was interrupted before the call started
+        if self._task is None:  # the call has not started, or has already ended
             self.future.cancel()
         else:
             self._task.cancel()
 
     def _end(self, task: asyncio.Task[T]) -> None:
+        # Freeing a task runs a weakref callback of anyio. In the caller's thread, Python would discard a
+        # KeyboardInterrupt that is raised during that callback.
+        self._task = None
         if task.cancelled():
             self.future.cancel()
         elif (error := task.exception()) is not None:
