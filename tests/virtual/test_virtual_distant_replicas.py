@@ -207,6 +207,8 @@ async def test_batch_that_is_given_up_between_its_pieces_blocks_no_other(cluster
         with within(8, "the other batch arrives"):
             await client.publish("second", b"last", ack_policy=AckPolicy.ALL)
             await wait_healthy(cluster)
+            # FAR serves readers only when it has learned that it is in sync, later than the controller.
+            await wait_isr(cluster, "s1", FAR, stream="second")
         assert [each.value for each in await replica_messages(FAR, "second", last=1)] == [value, b"last"]
 
 
@@ -235,10 +237,10 @@ async def test_follower_of_an_older_release_gets_whole_batches_within_the_window
     async with cluster.client("s1") as client, trio.open_nursery() as tasks:
         await create(client, "live", "s1", FAR)
         await create(client, "old", "s1")
-        await fill(client, "old", 15 * MB, message_bytes=MB // 4)
+        await fill(client, "old", 20 * MB, message_bytes=MB // 4)
         cluster.network.link(FAR, NEAR, *NARROW)
         tasks.start_soon(place, client, "old", "s1", FAR)
-        await trio.sleep(1.5)
+        await trio.sleep(3)  # the window has accepted the longer round trip, and has grown to its full size
         await expect_shared_link(cluster, client, *NARROW, round_trips=8)
 
 

@@ -49,7 +49,7 @@ class LinkToFollower(LinkToFollowerBase, PeerLink):
         self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle, credit: int
     ) -> None:
         PeerLink.__init__(self, messages, other, read_cycle)
-        self.window = LinkWindow(link_limits.MAX_WINDOW if other.interleaves_bulk else credit)
+        self.window = LinkWindow() if other.interleaves_bulk else LinkWindow(credit, whole_batches=True)
         LinkToFollowerBase.__init__(self, self.output, other.server_id, self.window.size, link_limits.QUANTUM)
         self._mark = -math.inf
         self._follow_window()

@@ -4,6 +4,9 @@ The sender puts *marks* between its messages, and the other server echoes each o
 echo confirms everything that was sent before its mark, and serves as the window's probe. It does not wait for
 a disk, so it measures only the link. Servers of all supported releases echo marks.
 
+A follower from before 0.9.0 gets large batches whole, so no mark can be sent inside one. On a narrow link, the
+measured round trip then includes the time of a batch, and the window leaves out what it would hold for that.
+
 Invariant: if a sender marks whenever it has sent `step` bytes since the last mark, an echo is on its way
 whenever the window is full.
 
@@ -24,25 +27,33 @@ _STEP_SECONDS = 0.00625
 _MIN_STEP_BYTES = 4096
 # Older marks are forgotten, because the echo of a later one confirms their bytes too.
 _MAX_MARKS = 1024
+# The horizon has two round trips, and so counts the batch within a round trip twice. One is enough. Half a
+# batch more is left out, because the sender starts a whole batch as long as any credit remains.
+_SURPLUS_BATCHES = 1.5
+# This lets a second batch start, which keeps the link busy while the first one is being confirmed.
+_MIN_BATCHES = 1.5
 
 
 class LinkWindow:
     """The window of one direction of a link. Positions count the bytes sent since the link was opened."""
 
-    def __init__(self, maximum: int = link_limits.MAX_WINDOW) -> None:
+    def __init__(self, maximum: int = link_limits.MAX_WINDOW, *, whole_batches: bool = False) -> None:
         self._rule = AdaptiveWindow(link_limits.INITIAL_WINDOW, maximum)
         self._marks: deque[tuple[float, int]] = deque(maxlen=_MAX_MARKS)  # with their positions
         self._confirmed = 0
         self._probe: float | None = None
+        self._whole_batches = whole_batches
+        self._timed_batch = 0  # the size of the batch whose time is part of the round trip
 
     @property
     def size(self) -> int:
-        return self._rule.size
+        size, batch = self._rule.size, self._timed_batch
+        return min(size, int(max(size - _SURPLUS_BATCHES * batch, _MIN_BATCHES * batch)))
 
     @property
     def limit(self) -> int:
         """The position up to which the sender may send."""
-        return self._confirmed + self._rule.size
+        return self._confirmed + self.size
 
     @property
     def step(self) -> int:
@@ -72,8 +83,12 @@ class LinkWindow:
         position = self._confirmed
         while self._marks and self._marks[0][0] <= mark:
             position = self._marks.popleft()[1]
-        self._rule.on_delivered(position - self._confirmed, now)
+        delivered = position - self._confirmed
+        self._rule.on_delivered(delivered, now)
         self._confirmed = position
         if self._probe is not None and self._probe <= mark:
             self._probe = None
+            before = self._rule.round_trip
             self._rule.end_probe(now)
+            if self._whole_batches and self._rule.round_trip != before:
+                self._timed_batch = delivered
