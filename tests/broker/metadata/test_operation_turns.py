@@ -43,3 +43,7 @@ def test_only_erasures_in_different_partitions_overlap():
 
 def test_later_erasures_do_not_keep_another_operation_waiting():
     assert beginnings(erasure(0), erasure(1), None, erasure(2), erasure(3)) == [0, 0, 1, 2, 2]
+
+
+def test_erasure_that_waits_for_its_partition_holds_up_no_other():
+    assert beginnings(*(erasure(number // 2) for number in range(6))) == [0, 0, 0, 1, 1, 1]

@@ -6,7 +6,8 @@ erasure changes only its partition's record of erasures, and its check reads no 
 different partitions can be on their way together.
 
 Invariants:
-- Turns begin in the order in which they were requested.
+- Turns begin in the order in which they were requested, except that an erasure takes its place in that order
+  only when the earlier ones in its partition have ended. Otherwise it would hold up all other partitions.
 - Turns overlap only if they are for erasures in different partitions.
 
 Tests: tests/broker/metadata/test_operation_turns.py.
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -31,24 +33,26 @@ class OperationTurns:
 
     def __init__(self) -> None:
         self._lock = trio.Lock()
-        self._erasing: set[PartitionKey] = set()
+        self._partition_locks = WeakValueDictionary[PartitionKey, trio.Lock]()
+        self._erasing = 0
         self._ended = Wakeup()
 
     @asynccontextmanager
     async def turn(self, operation: Operation | None = None) -> AsyncIterator[None]:
         """Wait for the turn of an operation. None stands for one that has yet to be decided on."""
-        async with self._lock:
-            if not isinstance(operation, EraseMessagesOperation):
+        if not isinstance(operation, EraseMessagesOperation):
+            async with self._lock:
                 while self._erasing:
                     await self._ended.wait()
                 yield
-                return
-            partition = operation.stream_id, operation.partition
-            while partition in self._erasing or len(self._erasing) >= MAX_CONCURRENT_VISITS:
-                await self._ended.wait()
-            self._erasing.add(partition)
-        try:
-            yield
-        finally:
-            self._erasing.remove(partition)
-            self._ended.wake()
+            return
+        async with self._partition_locks.setdefault((operation.stream_id, operation.partition), trio.Lock()):
+            async with self._lock:
+                while self._erasing >= MAX_CONCURRENT_VISITS:
+                    await self._ended.wait()
+                self._erasing += 1
+            try:
+                yield
+            finally:
+                self._erasing -= 1
+                self._ended.wake()
