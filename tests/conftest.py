@@ -13,6 +13,7 @@ import suites
 from build_cache import cached
 from harness import Server
 from hypothesis import HealthCheck, settings
+from one_address import OneAddress
 from rounds import soak
 from scheduling import prefer_throughput
 
@@ -66,6 +67,11 @@ LONGEST_FIRST = (
 
 def pytest_addoption(parser):
     parser.addoption("--suite", choices=suites.SUITES, help="run one suite of tests/support/suites.py")
+    parser.addoption(
+        "--one-address",
+        action="store_true",
+        help="run only the tests that can use a cluster behind one address, and run them that way",
+    )
 
 
 def pytest_configure(config):
@@ -138,19 +144,39 @@ def pytest_runtest_teardown(item):
         pytest.fail("exceptions were contained:\n" + "\n".join(found), pytrace=False)
 
 
+def pytest_generate_tests(metafunc):
+    """Repeat a test through one address if it has the mark, or if `--one-address` asks for all of them."""
+    marks = {mark.name for mark in metafunc.definition.iter_markers()}
+    has_choice = "deployment" in metafunc.fixturenames
+    assert has_choice or "one_address" not in marks, "the test's server must come from `deployment`"
+    is_wanted = "one_address" in marks or metafunc.config.getoption("one_address")
+    if has_choice and is_wanted and "single_server" not in marks:
+        repeated = pytest.param(OneAddress, id="one_address", marks=pytest.mark.slow)
+        metafunc.parametrize(
+            "deployment", [pytest.param(None, id=pytest.HIDDEN_PARAM), repeated], indirect=True
+        )
+
+
+def _uses_one_address(item):
+    return hasattr(item, "callspec") and item.callspec.params.get("deployment") is OneAddress
+
+
 def pytest_collection_modifyitems(config, items):
-    """Keep the tests of the selected suite, and order their files identically in all workers."""
-    if suites.selected:
-        kept, deselected = [], []
-        for item in items:
-            suite = suites.suite_of(item.path, {mark.name for mark in item.iter_markers()})
-            (kept if suite == suites.selected else deselected).append(item)
-        config.hook.pytest_deselected(items=deselected)
-        items[:] = kept
+    """Keep the selected tests, and order their files identically in all workers."""
+    kept, deselected = [], []
+    for item in items:
+        suite = suites.suite_of(item.path, {mark.name for mark in item.iter_markers()})
+        is_kept = suites.selected in (None, suite) and (
+            _uses_one_address(item) or not config.getoption("one_address")
+        )
+        (kept if is_kept else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = kept
 
     def rank(item):
         directory = item.path.parent.name
-        return LONGEST_FIRST.index(directory) if directory in LONGEST_FIRST else len(LONGEST_FIRST), item.path
+        place = LONGEST_FIRST.index(directory) if directory in LONGEST_FIRST else len(LONGEST_FIRST)
+        return place, item.path, _uses_one_address(item)  # so a file starts each kind of server once
 
     items.sort(key=rank)
 
@@ -178,6 +204,12 @@ def unsynced():
         for name in ("fsync", "fdatasync"):
             patch.setattr(os, name, lambda descriptor: None, raising=False)
         yield
+
+
+@pytest.fixture(scope="module")
+def deployment(request):
+    """The class with which a fixture starts the server that clients reach: `Server` or `OneAddress`."""
+    return getattr(request, "param", None) or Server
 
 
 @pytest.fixture

@@ -18,8 +18,6 @@ import no_sync
 from calls import TIMEOUT
 from command_runner import CommandRunner
 from harness import Done, Server, start_command
-from operating import Operator
-from servers import Servers, until
 
 COMMAND = list(harness.COMMAND)
 CONFIG = {"cursors.stream.partitions": 2, "activity.stream.enabled": True}
@@ -68,21 +66,6 @@ def cli(
     assert "Traceback" not in done.err, done.err
     assert done.status == status, done
     return done
-
-
-def wait_formed(servers: Servers) -> None:
-    """Wait until each of three servers knows that all vote, and gets answers from the others.
-
-    A server is ready before it has a vote, and before it has links to others than the controller.
-    """
-    for operator in map(Operator, servers.all):
-        until(
-            lambda operator=operator: all(
-                broker.votes and not any(problem.cause == "silent" for problem in broker.problems)
-                for broker in operator.Status().brokers
-            ),
-            alive=servers.alive,
-        )
 
 
 def advised(text: str, words: str) -> list[str]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
+from collections.abc import Sequence
 from typing import Any
 
 from calls import TIMEOUT
@@ -55,3 +57,20 @@ class Operator:
 
     def _stored(self, stream: str) -> int:
         return sum(sum(each.bytes) for each in self.DescribeStreams(streams=[stream]).streams)
+
+
+def wait_formed(servers: Sequence[Server]) -> None:
+    """Wait until each of three servers knows that all vote, and gets answers from the others.
+
+    A server is ready before it has a vote, and before it has links to others than the controller.
+    """
+
+    def is_formed(operator: Operator) -> bool:
+        brokers = operator.Status().brokers
+        return len(brokers) == len(servers) and all(
+            broker.votes and not any(problem.cause == "silent" for problem in broker.problems)
+            for broker in brokers
+        )
+
+    for operator in map(Operator, servers):
+        until(functools.partial(is_formed, operator), alive=lambda: all(each.alive() for each in servers))

@@ -6,7 +6,8 @@ import json
 
 import pytest
 from calls import create, publish_many
-from cli_support import NOBODY, cli, on_terminal, started, wait_formed
+from cli_support import NOBODY, cli, on_terminal, started
+from operating import wait_formed
 from servers import NO_FAILOVER, Servers, described, until, values
 
 from liftbridge import __version__
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.quick
 def three(tmp_path_factory):
     """Three servers; a test leaves them running, in sync, and neither drained nor on their way."""
     with Servers(tmp_path_factory.mktemp("operated"), 3, NO_FAILOVER) as servers:
-        wait_formed(servers)
+        wait_formed(servers.all)
         yield servers
 
 
@@ -66,7 +67,7 @@ def test_brokers_lists_state_address_and_vote_of_each_server(three):
 
 def test_drain_says_that_the_majority_needs_the_server(tmp_path):
     with Servers(tmp_path, 3, NO_FAILOVER) as servers:
-        wait_formed(servers)
+        wait_formed(servers.all)
         assert servers[2].stop() == 0
         done = cli(servers[0], "cluster", "drain", "s1", "--wait", status=1)
         assert "s1 is drained, but the majority needs its vote; start s2 before you stop it" in done.err

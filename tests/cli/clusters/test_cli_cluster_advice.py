@@ -4,8 +4,8 @@ import re
 
 import grpc
 from calls import TIMEOUT, create, publish, publish_many, refused
-from cli_support import CONFIG, advised, cli, client_options, started, wait_formed
-from operating import Operator
+from cli_support import CONFIG, advised, cli, client_options, started
+from operating import Operator, wait_formed
 from servers import NO_FAILOVER, SLOW_FAILOVER, Servers, described, until, values
 
 from liftbridge.proto import api_pb2, cluster_pb2
@@ -17,7 +17,7 @@ def voters(operator: Operator) -> list[str]:
 
 def test_dead_server_is_replaced(tmp_path):
     with Servers(tmp_path, 3, CONFIG | SLOW_FAILOVER) as servers:
-        wait_formed(servers)
+        wait_formed(servers.all)
         first = servers[0]
         api, operator = first.api(), Operator(first)
         create(api, "orders", replicationFactor=3)
@@ -91,7 +91,7 @@ def test_dead_server_is_replaced(tmp_path):
 
 def test_cluster_shrinks_from_three_servers_to_one(tmp_path):
     with Servers(tmp_path, 3, CONFIG | NO_FAILOVER | {"clustering.min.insync.replicas": 2}) as servers:
-        wait_formed(servers)
+        wait_formed(servers.all)
         last = servers[1]
         api, operator = last.api(), Operator(last)
         create(api, "orders")

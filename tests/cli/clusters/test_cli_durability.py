@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 from calls import fresh
-from cli_support import cli, wait_formed
+from cli_support import cli
+from operating import wait_formed
 from servers import NO_FAILOVER, Servers
 
 
@@ -12,7 +13,7 @@ from servers import NO_FAILOVER, Servers
 def server(tmp_path_factory):
     config = NO_FAILOVER | {"streams.durability": "replicated"}
     with Servers(tmp_path_factory.mktemp("replicated"), 3, config) as servers:
-        wait_formed(servers)
+        wait_formed(servers.all)
         yield servers[0]
 
 

@@ -19,8 +19,9 @@ from calls import (
     read_all,
     until,
 )
-from cli_support import cli, started, wait_formed
+from cli_support import cli, started
 from harness import Server
+from operating import wait_formed
 from servers import NO_FAILOVER, SLOW_FAILOVER, Servers, described, values
 
 from liftbridge.proto import api_pb2
@@ -223,7 +224,7 @@ def test_a_backup_of_all_streams_waits_for_the_leaders_of_new_ones(tmp_path):
 @pytest.mark.slow
 def test_a_backup_names_what_a_dead_server_has(tmp_path):
     with Servers(tmp_path, 3, {"cursors.stream.partitions": 1} | SLOW_FAILOVER) as three:
-        wait_formed(three)
+        wait_formed(three.all)
         api = three.any_api()
         wanted = api_pb2.CreateStreamRequest(name="s", subject="s", partitions=3, replicationFactor=1)
         api.CreateStream(wanted, timeout=TIMEOUT)
@@ -253,7 +254,7 @@ def test_a_backup_names_what_a_dead_server_has(tmp_path):
 def test_a_backup_without_readable_positions_has_the_messages(tmp_path):
     config = {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": 1}
     with Servers(tmp_path, 3, config | NO_FAILOVER) as three:
-        wait_formed(three)
+        wait_formed(three.all)
         api = three.any_api()
         create(api, "s", replicationFactor=3)
         publish_many(api, "s", [b"x"] * 10, ackPolicy=api_pb2.ALL)
