@@ -8,6 +8,7 @@ import purerpc
 import pytest
 import trio
 import trio.testing
+from hyperframe.frame import DataFrame, RstStreamFrame, WindowUpdateFrame
 from rpc_support import Api, RawApi, RawClient, grpcio, length_prefixed, serve, uses_purerpc
 from waiting import TIMEOUT, spin_until
 
@@ -213,6 +214,29 @@ async def test_oversized_request_is_refused(api):
         assert "the limit is 4194304" in error.details()
         fits = api_pb2.PublishRequest(value=bytes((4 << 20) - 100), correlationId="big")
         assert (await client.unary("Publish", fits)).correlationId == "big"
+
+
+@pytest.mark.parametrize(("method", "status"), [("PublishAsync", "8"), ("Unknown", "12")])
+async def test_rest_of_a_refused_request_can_be_sent(api, connect, method, status):
+    """A proxy that has to wait for the call's window would block the other calls of its client."""
+    size = 5 << 20
+    client = await connect(api.port)
+    head = client.headers(f"/proto.API/{method}")
+    await client.send(head, DataFrame(head.stream_id, b"\0" + size.to_bytes(4, "big")))
+    assert (await client.trailers(head.stream_id))["grpc-status"] == status
+
+    def granted(stream_id):
+        updates = [each for each in client.frames if isinstance(each, WindowUpdateFrame)]
+        return sum(each.window_increment for each in updates if each.stream_id == stream_id)
+
+    assert granted(head.stream_id) >= size
+    chunk = bytes(16_384)
+    for sent in range(len(chunk), size + 1, len(chunk)):
+        while granted(0) < sent:
+            await client.until(lambda frame: isinstance(frame, WindowUpdateFrame))
+        await client.send(DataFrame(head.stream_id, chunk))
+    assert (await client.trailers(await client.call("Publish", b"")))["grpc-status"] == "0"
+    assert not any(isinstance(frame, RstStreamFrame) for frame in client.frames)
 
 
 async def test_gzip_is_accepted_and_deflate_is_not(client):

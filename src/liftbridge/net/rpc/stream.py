@@ -1,6 +1,8 @@
 """The server's end of a call: its responses, and how it ends.
 
-Invariant: nothing is sent after the end of the stream, whichever side ended it.
+Invariants:
+- No part of a response is sent after the end of the stream, whichever side ended it.
+- The request of a call that the server has ended never waits for the call's window.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ _OK = Status(StatusCode.OK)
 # Before 0.4.0, the Python client sent no version, and did not close calls that the server had ended. Unless
 # they are reset, such calls count towards a proxy's limit on concurrent calls.
 _EARLY_PYTHON_CLIENT = ("user-agent", PYTHON_CLIENT)
+# The window for the ignored rest of a request. It leaves room for later SETTINGS, which also move windows.
+_DISCARD_WINDOW = http2.MAX_WINDOW // 2
 
 
 class Http2ConnectionProtocol(StreamCarrier, Protocol):
@@ -39,6 +43,8 @@ class Http2ConnectionProtocol(StreamCarrier, Protocol):
     budget: BufferBudget
     peer: str
 
+    @property
+    def uses_tls(self) -> bool: ...
     def header_prefix(self) -> bytes: ...
     def reset_by_server(self, stream_id: int) -> None: ...
     def uncount(self) -> None: ...
@@ -245,6 +251,11 @@ class Http2ServerStream(Http2MessageStream):
             # until then.
             if _EARLY_PYTHON_CLIENT in self.head.metadata:
                 last_frames += http2.rst_stream(self.id, Http2ErrorCode.NO_ERROR)
+            elif (increment := _DISCARD_WINDOW - self.receive_window) > 0:
+                # HAProxy reads nothing more from its client, not even a reset or another call, until it has
+                # forwarded the data that came before.
+                self.receive_window += increment
+                last_frames = http2.window_update(self.id, increment) + last_frames
             self.connection.reset_by_server(self.id)
         if last_frames:
             self.flow.write(last_frames)
