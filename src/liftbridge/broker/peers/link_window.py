@@ -4,8 +4,8 @@ The sender puts *marks* between its messages, and the other server echoes each o
 echo confirms everything that was sent before its mark, and serves as the window's probe. It does not wait for
 a disk, so it measures only the link. Servers of all supported releases echo marks.
 
-A follower from before 0.9.0 gets large batches whole, so no mark can be sent inside one. On a narrow link, the
-measured round trip then includes the time of a batch, and the window leaves out what it would hold for that.
+A follower from before 0.9.0 gets large batches whole, so no mark can be sent inside one. On a narrow link,
+the measured round trip then includes the time of a batch, which the window must not count twice.
 
 Invariant: if a sender marks whenever it has sent `step` bytes since the last mark, an echo is on its way
 whenever the window is full.
