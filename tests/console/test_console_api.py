@@ -2,7 +2,8 @@
 
 import pytest
 from calls import TIMEOUT, create, until
-from console_support import nobody, opened
+from console_support import CONFIG, nobody, opened
+from harness import Server
 
 from liftbridge.proto import api_pb2
 
@@ -15,16 +16,16 @@ def publish(stubs, stream, count, partition=0, **fields):
         stubs.Publish(request, timeout=TIMEOUT)
 
 
-def test_the_overview_says_that_all_is_well(console, shared):
-    # The first poll may have seen the internal streams before they had leaders.
-    found = until(lambda: (overview := console.get("overview"))["level"] == "good" and overview)
-    # Other tests leave dead jobs, and groups without members.
-    others = [each for each in found["findings"] if not each["key"].startswith("unattended:no_member:")]
-    assert [each for each in others if not each["queues"]] == []
-    assert [server["id"] for server in found["servers"]] == [shared.server_id]
-    assert found["servers"][0]["controller"]
-    assert found["totals"]["servers"] == 1
-    assert console.get("health")["level"] == "good"
+def test_the_overview_says_that_all_is_well(tmp_path):
+    # Other tests leave dead jobs and groups without members on the shared server.
+    with Server(tmp_path, CONFIG) as server, opened(server.address) as console:
+        # The first poll may have seen the internal streams before they had leaders.
+        found = until(lambda: (overview := console.get("overview"))["level"] == "good" and overview)
+        assert (found["findings"], found["undone_work"]) == ([], False)
+        assert [each["id"] for each in found["servers"]] == [server.server_id]
+        assert found["servers"][0]["controller"]
+        assert found["totals"]["servers"] == 1
+        assert console.get("health")["level"] == "good"
 
 
 def test_streams_are_searched_sorted_and_cut_into_pages(console, stubs):

@@ -117,6 +117,11 @@ def problems_of(status: ClusterStatus, *, past: bool = True) -> list[str]:
     return list(dict.fromkeys(each.summary for each in problems))
 
 
+def has_undone_work(status: ClusterStatus) -> bool:
+    """Return whether the status names work that nobody does."""
+    return any(risk.cause in UNATTENDED_CAUSES for risk in status.risks)
+
+
 # -- servers -------------------------------------------------------------------------------------------
 
 

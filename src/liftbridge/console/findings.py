@@ -12,17 +12,22 @@ from liftbridge.protocol.names import JOBS_DYING_CAUSE, NO_WORKER_CAUSE
 
 LEVELS = ("bad", "warn", "note")
 _MAX_NAMED_PARTITIONS = 20
-# The overview has its own notes for these, with the numbers of jobs and links to the queues (`queues.py`).
-_QUEUE_KEYS = (f"unattended:{NO_WORKER_CAUSE}:", f"unattended:{JOBS_DYING_CAUSE}:")
+# The keys of the overview's own notes on queues (`queues.py`), and the causes in the status that they repeat.
+_REPEATED_CAUSES = {"no-workers": NO_WORKER_CAUSE, "dead-jobs": JOBS_DYING_CAUSE}
 
 
 def shown_findings(snapshot: ClusterSnapshot) -> tuple[HealthFinding, ...]:
     """Return the findings of a snapshot without their consequences, the most severe first."""
     found = _of_metadata(snapshot.metadata) if snapshot.status is None else findings_of(snapshot.status)
-    causes = (
-        finding for finding in found if not (finding.is_consequence or finding.key.startswith(_QUEUE_KEYS))
-    )
+    causes = (finding for finding in found if not finding.is_consequence)
     return tuple(sorted(causes, key=lambda finding: LEVELS.index(finding.level)))
+
+
+def with_notes(findings: Iterable[HealthFinding], notes: Sequence[HealthFinding]) -> list[HealthFinding]:
+    """Add notes on queues. They have numbers and links, and so replace the findings that they repeat."""
+    keys = {note.key for note in notes}
+    repeated = tuple(f"unattended:{cause}:" for key, cause in _REPEATED_CAUSES.items() if key in keys)
+    return [*(finding for finding in findings if not finding.key.startswith(repeated)), *notes]
 
 
 def level_of(findings: Iterable[HealthFinding]) -> str:

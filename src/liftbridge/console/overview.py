@@ -6,9 +6,9 @@ import heapq
 from collections.abc import Sequence
 
 from liftbridge.admin.disk_space import fills_soon, full_in_text, trend_text
-from liftbridge.admin.health import HealthFinding
+from liftbridge.admin.health import HealthFinding, has_undone_work
 from liftbridge.client import BrokerState, BrokerStatus, DiskSpace
-from liftbridge.console.findings import finding_document, level_of
+from liftbridge.console.findings import finding_document, level_of, with_notes
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import milliseconds
 from liftbridge.console.snapshot import ClusterSnapshot
@@ -24,9 +24,10 @@ def health_document(
     """Return the health summary shown on every page. The level is `unknown` if the status is unavailable."""
     fault = poller.late
     snapshot = poller.snapshot
-    findings = [finding_document(each, connection) for each in (*poller.findings, *notes)]
+    findings = [finding_document(each, connection) for each in with_notes(poller.findings, notes)]
     level = level_of(poller.findings)
-    if level == "good" and (snapshot is None or snapshot.status is None):
+    status = None if snapshot is None else snapshot.status
+    if level == "good" and status is None:
         level = "unknown"
     if fault is not None:
         lost = HealthFinding(
@@ -36,6 +37,7 @@ def health_document(
         level = "bad" if level == "bad" else fault.level
     return {
         "level": level,
+        "undone_work": status is not None and has_undone_work(status),
         "findings": findings,
         "time": None if snapshot is None else snapshot.time * 1000,
         "interval": poller.interval * 1000,

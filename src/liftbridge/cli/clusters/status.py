@@ -17,12 +17,11 @@ from liftbridge.admin.deferred import anyio, lc
 from liftbridge.admin.disk_space import fills_soon, full_in_text, trend_text
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain, size_text
-from liftbridge.admin.health import findings_of, problems_of, reasons, states_of
+from liftbridge.admin.health import findings_of, has_undone_work, problems_of, reasons, states_of
 from liftbridge.admin.streams.contents import problem_document
 from liftbridge.admin.upgrade import describe_versions, upgrade_document
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
-from liftbridge.protocol.names import UNATTENDED_CAUSES
 from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
@@ -155,7 +154,7 @@ def _verdict_on_healthy(found: ClusterStatus) -> str:
     concerns = []
     if stuck := len({each.group for each in found.stuck_groups}):
         concerns.append(f"{counted(stuck, 'group')} {'is' if stuck == 1 else 'are'} stuck")
-    if any(risk.cause in UNATTENDED_CAUSES for risk in found.risks):
+    if has_undone_work(found):
         concerns.append("some work is not being done")
     return f"The servers are well, but {' and '.join(concerns)}" if concerns else "All is well"
 
@@ -212,6 +211,7 @@ def _show(output: CommandOutput, found: ClusterStatus, wrong: Sequence[str]) -> 
 def _status_document(found: ClusterStatus, *, healthy: bool) -> dict[str, object]:
     return {
         "well": healthy,
+        "undone_work": has_undone_work(found),
         "cluster": found.cluster_id,
         "controller": found.controller or None,
         "brokers": [_broker_document(broker) for broker in found.brokers],

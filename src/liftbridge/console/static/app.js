@@ -33,7 +33,7 @@ const VIEWS = {
   cluster: Cluster,
 };
 const PARENTS = { stream: "streams", message: "streams", group: "groups", queue: "queues" };
-const WORDS = { good: "All is well", warn: "Needs attention", bad: "Something is wrong", unknown: "Health unknown" };
+const WORDS = { good: "All is well", undone: "Work is not done", warn: "Needs attention", bad: "Something is wrong", unknown: "Health unknown" };
 
 // The media query that enables the dark colours in base.css, for each theme.
 const THEMES = { "": "(prefers-color-scheme: dark)", light: "not all", dark: "all" };
@@ -66,8 +66,9 @@ function Health() {
   useEffect(() => {
     document.documentElement.dataset.health = level;
   }, [level]);
-  const text = error ? "No answer" : WORDS[level] || "Connecting …";
-  return html`<a class="health ${level}" href=${link("overview")} title=${error ? error.message : text}>
+  const shown = level === "good" && data.undone_work ? "undone" : level;
+  const text = error ? "No answer" : WORDS[shown] || "Connecting …";
+  return html`<a class="health ${shown}" href=${link("overview")} title=${error ? error.message : text}>
     <i></i><span>${text}</span>${count ? html`<b>${count}</b>` : null}
   </a>`;
 }

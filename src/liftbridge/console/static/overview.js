@@ -38,8 +38,7 @@ function Verdict({ data }) {
     .filter(([key]) => totals[key])
     .map(([key, word]) => plural(totals[key], word))
     .join(", ");
-  const hasUndoneWork = findings.some((each) => /^(unattended:|no-workers$|dead-jobs$)/.test(each.key));
-  const good = hasUndoneWork ? "All is well with the servers, but some work is not being done" : "All is well";
+  const good = data.undone_work ? "All is well with the servers, but some work is not being done" : "All is well";
   const title = { good, bad: "Something is wrong", warn: "Something needs attention" }[level] || "Health unknown";
   const text = {
     good: `${size}. ${totals.streams === 0 ? "There are no streams yet." : "Every partition can store and deliver messages."}`,
