@@ -2,16 +2,18 @@
 
 import json
 
+import pytest
 import trio
 from virtual_cluster.calls import rpc
 from virtual_cluster.commands import run_command
 from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.peer_requests import count_requests
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import form_quiet
-from virtual_cluster.steps import STREAM
+from virtual_cluster.servers import form_quiet, restart
+from virtual_cluster.steps import STREAM, wait_healthy, within
 
-from liftbridge.broker.status.unattended import UNATTENDED
+from liftbridge.broker.cluster.live_servers import RESPONSE_TIMEOUT
+from liftbridge.broker.status.unattended import MAX_ENTRIES_PER_CAUSE, UNATTENDED
 from liftbridge.protocol.names import UNATTENDED_CAUSES
 
 CURSORS = {"cursors.stream.partitions": 1}
@@ -62,7 +64,8 @@ async def test_waiting_jobs_without_a_worker_are_named(cluster):
         text = await status_text(cluster)
         assert "The servers are well, but some work is not being done: 3 servers" in text
         assert f"Not done: queue 'g' of stream '{STREAM}' has waiting jobs and no worker" in text
-        assert json.loads(await run_command("cluster status --json", *cluster.addresses()))["well"]
+        document = json.loads(await run_command("cluster status --json", *cluster.addresses()))
+        assert document["well"] and document["undone_work"]
         await client.cluster.pause_queue(STREAM, "g")
         assert await unattended(client) == []
         await client.cluster.resume_queue(STREAM, "g")
@@ -105,15 +108,14 @@ async def read_one(client):
     async with client.consumer("g", "one", streams=[STREAM], start="earliest") as consumer:
         await consumer.batch(1)
         await consumer.checkpoint()
-        await trio.sleep(OBSERVED)
 
 
 @scenario
-async def test_group_with_lag_and_no_member_is_named_long_after_it_has_left(cluster):
+async def test_group_with_lag_and_no_member_is_named(cluster):
     await form_quiet(cluster, CURSORS, size=1)
     async with cluster.client() as client:
         await read_one(client)
-        await trio.sleep(700)
+        await trio.sleep(OBSERVED)
         assert "All is well" in await status_text(cluster)
         await client.publish(STREAM, b"unread")
         await trio.sleep(OBSERVED)
@@ -133,11 +135,56 @@ async def test_positions_that_a_mirror_copies_need_no_member(cluster):
     async with cluster.client() as client, target.client() as mirrored:
         await read_one(client)
         await client.publish(STREAM, b"unread")
-        # Without an HTTP endpoint, a server observes only the groups that have had a member there.
-        await mirrored.create_stream("other")
-        async with mirrored.consumer("g", "one", streams=["other"]):
-            await trio.sleep(OBSERVED)
         await rpc("m1", "CreateMirror", stream=STREAM, source="eu", source_stream=STREAM)
         await trio.sleep(4 * OBSERVED)
         assert f'group_lag{{group="g",stream="{STREAM}",partition="0"}} 1' in target.metrics("m1")
         assert (await unattended(client), await unattended(mirrored)) == ([("no_member", 1)], [])
+
+
+async def is_paused(client, stream):
+    return (await client.stream(stream)).partitions[0].paused
+
+
+@pytest.mark.parametrize(("partition", "size"), [("open", "1"), ("paused", "1"), ("paused", "3")])
+@scenario
+async def test_work_is_named_after_an_idle_time_and_a_restart(cluster, partition, size):
+    idle = {"cursors.stream.auto.pause.time": "3s", "streams.cleaner.interval": "5s"}
+    pauses = {"streams.auto.pause.time": "3s"} if partition == "paused" else {}
+    await form_quiet(cluster, CURSORS | idle | pauses, size=int(size))
+    async with cluster.client() as client:
+        await read_one(client)
+        async with client.queue(STREAM, group="q") as jobs:
+            await (await anext(jobs)).done()
+        await client.publish(STREAM, b"unread")
+    for restarted in ((), cluster.names):
+        for name in restarted:
+            await restart(cluster, name)
+            await wait_healthy(cluster)
+        await trio.sleep(OBSERVED + 10)
+        async with cluster.client() as client:
+            assert (found := await unattended(client)) == [("no_member", 1), ("no_worker", 1)], found
+            assert await is_paused(client, "__cursors")
+            assert await is_paused(client, STREAM) == bool(pauses)
+    async with cluster.client() as client:
+        await client.cluster.purge_queue(STREAM, "q", "open")
+        await client.cluster.delete_group("g")
+        await trio.sleep(OBSERVED + 10)
+        assert await unattended(client) == []
+
+
+@scenario
+async def test_many_groups_and_a_stalled_server_make_the_status_neither_long_nor_slow(cluster):
+    await form_quiet(cluster, {"cursors.stream.partitions": 3})
+    async with cluster.client("s1") as client:
+        await client.create_stream(STREAM, replication_factor=3)
+        await client.cluster.elect(STREAM, leader="s1")
+        for value in (b"read", b"unread"):
+            await client.publish(STREAM, value)
+        for number in range(5 * MAX_ENTRIES_PER_CAUSE):
+            await client.set_cursor(f"__group:g{number}", STREAM, 0, 0)
+        await trio.sleep(OBSERVED)
+        listed = [("no_member", 1)] * MAX_ENTRIES_PER_CAUSE
+        assert await unattended(client) == listed
+        cluster.pause("s3")
+        with within(RESPONSE_TIMEOUT + 0.1, "the status waits for the server once"):
+            assert await unattended(client) == listed

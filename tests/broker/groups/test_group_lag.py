@@ -54,7 +54,7 @@ def cluster():
 
 
 async def test_lag_refresh_does_not_resume_a_paused_cursor_partition(cluster):
-    lags = GroupLagMonitor("own", cluster, cluster, cluster, cluster, StuckGroupDetector(), all_groups=True)
+    lags = GroupLagMonitor("own", cluster, cluster, cluster, cluster, StuckGroupDetector())
     assert await refreshed(lags) == [6]
     cluster.handled = 4  # just before the pause
     cluster.partition.paused = True
@@ -67,14 +67,15 @@ async def test_lag_refresh_does_not_resume_a_paused_cursor_partition(cluster):
 
 
 async def test_lag_is_reported_only_by_the_leader_of_the_cursors(cluster):
-    lags = GroupLagMonitor("own", cluster, cluster, cluster, cluster, StuckGroupDetector(), all_groups=True)
+    lags = GroupLagMonitor("own", cluster, cluster, cluster, cluster, StuckGroupDetector())
     await lags.refresh()
     cluster.partition.leader = "other"
     assert await refreshed(lags) == []
 
 
-async def test_no_cursors_are_read_without_metrics_and_members(cluster):
-    lags = GroupLagMonitor("own", cluster, cluster, cluster, cluster, StuckGroupDetector(), all_groups=False)
+async def test_empty_cursor_partition_is_not_read(cluster):
+    cluster.handled = -1
+    lags = GroupLagMonitor("own", cluster, cluster, cluster, cluster, StuckGroupDetector())
     assert (await refreshed(lags), cluster.asked) == ([], [])
 
 

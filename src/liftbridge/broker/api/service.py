@@ -63,7 +63,7 @@ from liftbridge.broker.services import BaseServerService, ServerProblem, ServerS
 from liftbridge.broker.status.explaining import ExplainHandler
 from liftbridge.broker.status.reports import HealthReportCollector
 from liftbridge.broker.status.stream_readers import DescribeReadersHandler
-from liftbridge.broker.status.unattended import UnattendedWorkCollector
+from liftbridge.broker.status.unattended import UnattendedWorkCollector, of_groups, of_queues
 from liftbridge.broker.stream_admin.creation import StreamCreator
 from liftbridge.broker.stream_admin.editing import StreamEditor
 from liftbridge.broker.stream_admin.purging import StreamPurger
@@ -186,10 +186,7 @@ class ApiService(BaseServerService):
         missing_cursors = CursorInitializer(state, cursors, requests)
         group_starts = GroupStartPositionWriter(state, cursors, missing_cursors, listing, offsets)
         backlogs = BacklogLookup(state, replicas, self._losses, requests)
-        has_metrics = config.http.listen is not None
-        self._group_lags = GroupLagMonitor(
-            broker, state, listing, offsets, backlogs, self._stuck_groups, all_groups=has_metrics
-        )
+        self._group_lags = GroupLagMonitor(broker, state, listing, offsets, backlogs, self._stuck_groups)
         self.tasks.start_soon(retrying, "group_lag", self._group_lags.run)
         authorizer = services[AccessControlService].authorizer
         responses = MetadataResponseBuilder(broker, self._connections.addresses, state, replicas, config)
@@ -304,9 +301,9 @@ class ApiService(BaseServerService):
 
     def _unattended_work(self) -> Iterator[cluster_pb2.PlacementRisk]:
         if self._queues is not None:
-            yield from self._queues.unattended()
+            yield from of_queues(self._queues)
         if self._group_lags is not None:
-            yield from self._group_lags.unattended()
+            yield from of_groups(self._group_lags)
 
     def _queue_problems(self) -> dict[str, list[ServerProblem]]:
         return by_cause(self._partitions.replicas, () if self._queues is None else self._queues.loaded())

@@ -10,18 +10,16 @@ of `__cursors` are paused, and the task must not keep resuming them. The positio
 cannot change, so the task reuses those that it last read, except after a restart, a leader change or the
 deletion of one of their streams.
 
-Without an HTTP endpoint, the task observes only groups that have had members since this server started.
-
 A group is unattended in a partition if two consecutive refreshes find lag and no member, so members that
 restart are not reported. Neither are the positions that a mirror copies, whose members read the source.
 
-Tests: tests/system/server/test_server_group_admin.py.
+Tests: tests/system/server/test_server_group_admin.py, tests/virtual/test_virtual_unattended_work.py.
 """
 
 from __future__ import annotations
 
 import logging
-import shlex
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -37,14 +35,11 @@ from liftbridge.broker.stream_info.offsets import PartitionOffsetLookup
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
-from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.names import GROUP_CURSORS, NO_MEMBER_CAUSE
+from liftbridge.core.metadata.validation import CURSORS_STREAM
+from liftbridge.protocol.names import GROUP_CURSORS
 from liftbridge.util.prometheus import MetricFamilies
 
 REFRESH_INTERVAL = 10.0
-# How long a group without members is still observed if this server stores none of its positions.
-ABSENCE_SECONDS = 600.0
 
 logger = logging.getLogger("liftbridge.groups")
 
@@ -68,8 +63,6 @@ class GroupLagMonitor:
         offsets: PartitionOffsetLookup,
         backlogs: BacklogLookup,
         detector: StuckGroupDetector,
-        *,
-        all_groups: bool,
     ) -> None:
         self.current: list[GroupProgress] = []
         self._broker = broker
@@ -77,12 +70,10 @@ class GroupLagMonitor:
         self._listing = listing
         self._offsets = offsets
         self._backlogs = backlogs
-        self._all_groups = all_groups
         self._detector = detector
-        self._active_at: dict[str, float] = {}
         self._cached: dict[int, _CachedPositions] = {}
         self._without_member: set[ReaderPosition] = set()
-        self._unattended: set[ReaderPosition] = set()
+        self._unattended: dict[str, list[StreamPartition]] = {}
         self._problem = ""
 
     async def run(self) -> None:
@@ -92,11 +83,7 @@ class GroupLagMonitor:
             await trio.sleep(REFRESH_INTERVAL)
 
     async def refresh(self) -> None:
-        now = trio.current_time()
-        self._active_at = {name: at for name, at in self._active_at.items() if now - at < ABSENCE_SECONDS}
-        self._active_at.update(dict.fromkeys(self._state.groups, now))
         stored = await self._own_positions()
-        self._active_at.update(dict.fromkeys(self._active_at.keys() & stored.by_group.keys(), now))
         readers = await self._readers(stored)
         bounds = await self._offsets.bounds(
             {reader.where[0] for reader in readers} & self._state.streams.keys()
@@ -105,29 +92,30 @@ class GroupLagMonitor:
         owners = {name: owners_of(self._state.groups.get(name)) async for name in in_slices(stored.by_group)}
         progress = []
         without_member = set()
+        unattended = defaultdict(list)
         async for reader, backlog in in_slices(backlogs.items()):
             owner = owners[reader.group].get(reader.where, "")
             commit_ns = stored.commit_ns.get((reader.group, reader.where), 0)
             progress.append(GroupProgress(reader, backlog, owner, commit_ns))
             if backlog.messages and reader.offset != NO_POSITION and reader.group not in self._state.groups:
                 without_member.add(reader)
+                if reader in self._without_member:
+                    unattended[reader.group].append(reader.where)
         self.current = progress
-        self._unattended = without_member & self._without_member
+        self._unattended = unattended
         self._without_member = without_member
         self._detector.observe(progress, REFRESH_INTERVAL)
 
-    def unattended(self) -> Iterator[cluster_pb2.PlacementRisk]:
-        """Yield an entry for each partition in which a group has lag and no member."""
-        for (name, partition), _, group in self._unattended:
-            stream = self._state.streams.get(name)
-            if stream is None or stream.mirror is not None or group in self._state.groups:
-                continue
-            yield cluster_pb2.PlacementRisk(
-                cause=NO_MEMBER_CAUSE,
-                reason=f"group {shown(group)} has unread messages and no member",
-                advice=f"start a member, or see `liftbridge group describe {shlex.quote(group)}`",
-                partitions=[cluster_pb2.PlacementRisk.Partition(stream=name, partition=partition)],
-            )
+    def unattended(self) -> Iterator[tuple[str, list[StreamPartition]]]:
+        """Yield the groups without members, sorted by name, with the partitions in which they lag."""
+        streams = self._state.streams
+        for group in sorted(self._unattended.keys() - self._state.groups.keys()):
+            if places := [
+                where
+                for where in self._unattended[group]
+                if where[0] in streams and streams[where[0]].mirror is None
+            ]:
+                yield group, places
 
     def add_metrics(self, families: MetricFamilies, limit: int) -> None:
         """Add the series of at most `limit` positions. Stuck ones and those with losses come first."""
@@ -180,19 +168,22 @@ class GroupLagMonitor:
         )
 
     async def _own_positions(self) -> ConsumerGroupPositions:
-        """Return the positions of the observed groups that this server stores."""
+        """Return the positions of groups that this server stores."""
         merged = ConsumerGroupPositions()
         cursors = self._state.streams.get(CURSORS_STREAM)
         for partition in () if cursors is None else cursors.partitions:
-            if partition.leader != self._broker or not (self._all_groups or self._active_at):
+            if partition.leader != self._broker or self._is_empty(partition):
                 self._cached.pop(partition.id, None)
                 continue
             stored = await self._positions_in(partition)
             merged.commit_ns.update(stored.commit_ns)
             for group, places in stored.by_group.items():
-                if self._all_groups or group in self._active_at:
-                    merged.by_group[group].update(places)
+                merged.by_group[group].update(places)
         return merged
+
+    def _is_empty(self, partition: PartitionRecord) -> bool:
+        """Whether nothing is known to be committed. After a start, the listing of queues opens the log."""
+        return self._offsets.local_high_watermark((CURSORS_STREAM, partition.id)) == -1
 
     async def _positions_in(self, partition: PartitionRecord) -> ConsumerGroupPositions:
         version = partition.leader_epoch, self._offsets.local_high_watermark((CURSORS_STREAM, partition.id))
@@ -207,7 +198,9 @@ class GroupLagMonitor:
         stored = await self._listing.of_partition(partition.id)
         if stored.problems and stored.problems[0] != self._problem:
             self._problem = stored.problems[0]
-            logger.warning("the metrics lack the lag of some consumer groups: %s", self._problem)
+            logger.warning(
+                "the metrics and the status lack the lag of some consumer groups: %s", self._problem
+            )
         streams = {name for _, (name, _) in stored.commit_ns}
         deletions = {name: self._state.deletion_of(name) for name in streams}
         self._cached[partition.id] = _CachedPositions(stored, version, deletions)

@@ -1,19 +1,21 @@
 """Manages the queues that this server leads: loads them on demand and reports their metrics.
 
 A queue is loaded by its first call and stays loaded until the leadership ends. The server also loads queues
-that get no calls, because a queue without workers is exactly the one that needs an alert. Loading those never
-resumes a paused partition.
+that get no calls, because a queue without workers is exactly the one that needs an alert. Their partitions
+are not resumed for that: the queues of a paused partition are described once, from their stored state.
 
-Tests: tests/system/server/test_server_queues.py.
+Tests: tests/system/server/test_server_queues.py, tests/virtual/test_virtual_unattended_work.py.
 """
 
 from __future__ import annotations
 
 import logging
 import secrets
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import chain
 
 import trio
 
@@ -40,7 +42,7 @@ from liftbridge.core.queues.stored import HEAD, decode
 from liftbridge.core.queues.table import MAX_GROUPS, Answer, Request
 from liftbridge.core.queues.transfer import is_copy
 from liftbridge.net.rpc import RpcFailedError, rpc_error
-from liftbridge.proto import cluster_pb2, queue_pb2
+from liftbridge.proto import queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
@@ -75,8 +77,10 @@ class QueueManager:
         self._loads = BackgroundLoader(tasks)
         # The queue names last read from each `__cursors` partition.
         self._names: dict[int, Sequence[pb.Name]] = {}
+        self._listed: set[int] = set()  # the partitions whose names are complete while they are paused
         self._described: dict[QueueKey, queue_pb2.QueuePartition] = {}
-        self._observers: dict[QueueKey, QueueObserver] = {}
+        self._in_paused: dict[QueueKey, queue_pb2.QueuePartition] = {}
+        self._observers: defaultdict[QueueKey, QueueObserver] = defaultdict(QueueObserver)
         self._stopping = False
         self.leaders.controller.subscribe(self._on_operation, self._on_snapshot)
         tasks.start_soon(retrying, "queue", self._refresh_regularly)
@@ -137,11 +141,12 @@ class QueueManager:
         log = partition.log
         if HEAD not in answer.parts:
             core.changed = True
+            self._listed.discard(self.store.partition_of(key[0]))
         elif core.check_log(log.epochs, log.next_offset):
             text = "%s has lost messages that queue %s had read; the queue continues at offset %d"
             logger.warning(text, partition, shown(key[2]), state.next)
         queue = self._running[key] = RunningQueue(partition, leader_role, fence, core, self._services)
-        self._observers[key] = QueueObserver()
+        self._in_paused.pop(key, None)
         self._tasks.start_soon(run_contained, "queue", partial(self._run, key, queue), _subject(key))
         await queue.stored()
 
@@ -181,7 +186,6 @@ class QueueManager:
         finally:
             if self._running.get(key) is queue:
                 del self._running[key]
-                del self._observers[key]
 
     async def stop(self) -> None:
         """Persist the job results received so far and the pending dead letters, then end all worker calls."""
@@ -238,34 +242,72 @@ class QueueManager:
         while True:
             with _refreshing(None):
                 await self._load_all()
-            described = {}
+            described = dict(self._in_paused)
+            for key, description in described.items():
+                self._observers[key].observe(description, description)
             for queue in self.loaded():
                 key = queue.name.stream, queue.name.partition, queue.name.group
                 with _refreshing(_subject(key)):
                     state = queue.core.state
-                    observer = self._observers[key]
                     if self._config.http.listen is not None or not has_workers(state):
                         described[key] = await describe(state, queue.partition, queue.limit)
-                    observer.observe(state, described.get(key))
+                    self._observers[key].observe(state.counts, described.get(key))
                     await extend_retention(self._config, self.leaders.controller, key[0], edited=False)
             self._described = described
+            for key in self._observers.keys() - self._running.keys() - self._in_paused.keys():
+                del self._observers[key]
             await trio.sleep(REFRESH_INTERVAL)
 
     async def _load_all(self) -> None:
         for metadata in self.store.cursors().partitions:
             with _refreshing(f"{CURSORS_STREAM}/{metadata.id}"):
                 await self._load_stored_in(metadata)
+        stored = {(name.stream, name.partition, name.group) for name in chain(*self._names.values())}
+        self._in_paused = {
+            key: description
+            for key, description in self._in_paused.items()
+            if key in stored and self._leads_paused(key)
+        }
 
     async def _load_stored_in(self, metadata: PartitionRecord) -> None:
-        if not metadata.paused:
+        # A listing resumes a paused partition of `__cursors`, so it is not repeated there.
+        if not metadata.paused or metadata.id not in self._listed:
             self._names[metadata.id] = await self.store.names(metadata.id, seconds=1.0)
-        for name in self._names.get(metadata.id, ()):
+            self._listed.add(metadata.id)
+        for name in self._names[metadata.id]:
             key = name.stream, name.partition, name.group
             partition = self.leaders.replicas.partition(name.stream, name.partition)
-            leads = partition is not None and partition.state is ReplicaState.LEADING
-            if leads and not remaining_backoff("queue", _subject(key)):
-                with _refreshing(_subject(key)):
+            if partition is None or remaining_backoff("queue", _subject(key)):
+                continue
+            with _refreshing(_subject(key)):
+                if partition.state is ReplicaState.LEADING:
                     await self.get(key, create=False)
+                elif self._leads_paused(key) and key not in self._in_paused:
+                    await self._describe_paused(key, partition)
+
+    def _leads_paused(self, key: QueueKey) -> bool:
+        partition = self.leaders.replicas.partition(*key[:2])
+        return (
+            partition is not None
+            and partition.state is ReplicaState.PAUSED
+            and not partition.may_be_led_elsewhere
+            and partition.metadata.leader != ""
+            and partition.replica_log.bounds is not None  # after a start, the cleaner finds these
+            and partition.stream.mirror is None
+            and not is_unfinished(partition.stream)
+        )
+
+    async def _describe_paused(self, key: QueueKey, partition: PartitionReplica) -> None:
+        answer = await self.store.ask(Request(kind=Request.READ, fence=fence_of(partition, key[2])))
+        if HEAD not in answer.parts:
+            return
+        state = await trio.to_thread.run_sync(decode, answer.parts, now(), 0)
+        description = await describe(state, partition)
+        # A worker would have resumed the partition, so those in the stored state are gone.
+        description.waiting += description.in_progress
+        description.in_progress = 0
+        description.ClearField("workers")
+        self._in_paused[key] = description
 
     def loaded(self) -> Iterator[RunningQueue]:
         """Yield the running queues, after processing any of their timers that have expired."""
@@ -279,11 +321,17 @@ class QueueManager:
             else:
                 yield queue
 
-    def unattended(self) -> Iterator[cluster_pb2.PlacementRisk]:
-        """Yield an entry for each partition in which a queue has no worker, or its jobs keep dying."""
-        for key, queue in self._running.items():
-            if queue.runs:
-                yield from self._observers[key].risks(queue.core.state, *key)
+    def unattended(self) -> Iterator[tuple[str, QueueKey]]:
+        """Yield a cause for each partition in which a queue has no worker, or its jobs keep dying."""
+        for key, observer in self._observers.items():
+            if (queue := self._running.get(key)) is not None and queue.runs:
+                state = queue.core.state
+                causes = observer.causes(state.counts, needs_worker=not (state.paused or has_workers(state)))
+            elif (description := self._in_paused.get(key)) is not None and self._leads_paused(key):
+                causes = observer.causes(description, needs_worker=not description.paused)
+            else:
+                continue
+            yield from ((cause, key) for cause in causes)
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         """Add the queue metrics from the last refresh."""

@@ -4,19 +4,28 @@ Each server responds from its latest observations, so a status costs one request
 reported as risks, which released clients print without calling the cluster unhealthy. They are not part of
 the health report, because a released server would pass them on as problems, which block a rolling upgrade.
 
+Invariant: there are at most `MAX_ENTRIES_PER_CAUSE` entries for a cause, and no server builds more.
+
 Tests: tests/virtual/test_virtual_unattended_work.py.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable
+import shlex
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 
 from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.cluster.live_servers import ask_members
+from liftbridge.broker.groups.lag import GroupLagMonitor
+from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.requests import NOTHING, PeerRequest
+from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.problems import MAX_LISTED
+from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.names import NO_MEMBER_CAUSE, NO_WORKER_CAUSE
 
 # The response has only `risks`.
 UNATTENDED = PeerRequest("server.unattended", NOTHING, cluster_pb2.StatusResponse)
@@ -34,7 +43,7 @@ class UnattendedWorkCollector:
         cluster.requests.serve(UNATTENDED, self._answer)
 
     async def _answer(self, _: None) -> cluster_pb2.StatusResponse:
-        return cluster_pb2.StatusResponse(risks=_merged(self._own()))
+        return cluster_pb2.StatusResponse(risks=self._own())
 
     async def of_all(self) -> list[cluster_pb2.PlacementRisk]:
         """Return the entries of the servers that respond. Older servers decline the request."""
@@ -42,18 +51,53 @@ class UnattendedWorkCollector:
         return _merged(risk for answer in answers.values() for risk in answer.risks)
 
 
+def of_groups(lags: GroupLagMonitor) -> Iterator[cluster_pb2.PlacementRisk]:
+    """Yield this server's entries for groups."""
+    for group, places in islice(lags.unattended(), MAX_ENTRIES_PER_CAUSE):
+        reason = f"group {shown(group)} has unread messages and no member"
+        advice = f"start a member, or see `liftbridge group describe {shlex.quote(group)}`"
+        yield _entry(NO_MEMBER_CAUSE, reason, advice, places)
+
+
+def of_queues(queues: QueueManager) -> Iterator[cluster_pb2.PlacementRisk]:
+    """Yield this server's entries for queues."""
+    partitions = defaultdict(list)
+    for cause, (stream, partition, group) in queues.unattended():
+        partitions[cause, group, stream].append((stream, partition))
+    for cause, group, stream in _first_of_each_cause(partitions):
+        queue = f"queue {shown(group)} of stream {shown(stream)}"
+        names = f"{shlex.quote(stream)} --group {shlex.quote(group)}"
+        if cause == NO_WORKER_CAUSE:
+            reason = f"{queue} has waiting jobs and no worker"
+            advice = f"start a worker, or see `liftbridge queue describe {names}`"
+        else:
+            reason = f"the latest jobs of {queue} have all died"
+            advice = f"`liftbridge queue dead {names}` shows why"
+        yield _entry(cause, reason, advice, partitions[cause, group, stream])
+
+
 def _merged(risks: Iterable[cluster_pb2.PlacementRisk]) -> list[cluster_pb2.PlacementRisk]:
     """Return one entry for each queue or group and cause, with the partitions of all its entries."""
-    partitions: dict[tuple[str, str, str], set[tuple[str, int]]] = {}
+    partitions: defaultdict[tuple[str, str, str], set[StreamPartition]] = defaultdict(set)
     for risk in risks:
-        places = partitions.setdefault((risk.cause, risk.reason, risk.advice), set())
-        places.update((each.stream, each.partition) for each in risk.partitions)
-    merged = []
+        places = ((each.stream, each.partition) for each in risk.partitions)
+        partitions[risk.cause, risk.reason, risk.advice].update(places)
+    return [_entry(*key, partitions[key]) for key in _first_of_each_cause(partitions)]
+
+
+def _first_of_each_cause(keys: Iterable[tuple[str, str, str]]) -> Iterator[tuple[str, str, str]]:
+    """Yield the keys that are listed, in order. Each begins with its cause."""
     counts: Counter[str] = Counter()
-    for (cause, reason, advice), places in sorted(partitions.items()):
-        counts[cause] += 1
-        if counts[cause] <= MAX_ENTRIES_PER_CAUSE:
-            merged.append(entry := cluster_pb2.PlacementRisk(cause=cause, reason=reason, advice=advice))
-            for stream, partition in sorted(places)[:MAX_LISTED]:
-                entry.partitions.add(stream=stream, partition=partition)
-    return merged
+    for key in sorted(keys):
+        counts[key[0]] += 1
+        if counts[key[0]] <= MAX_ENTRIES_PER_CAUSE:
+            yield key
+
+
+def _entry(
+    cause: str, reason: str, advice: str, places: Iterable[StreamPartition]
+) -> cluster_pb2.PlacementRisk:
+    entry = cluster_pb2.PlacementRisk(cause=cause, reason=reason, advice=advice)
+    for stream, partition in sorted(places)[:MAX_LISTED]:
+        entry.partitions.add(stream=stream, partition=partition)
+    return entry
