@@ -8,6 +8,7 @@ from virtual_cluster.servers import QUIET, add, form_quiet, restart, start, wait
 from virtual_cluster.steps import STREAM
 
 from liftbridge.admin.health import problems_of
+from liftbridge.broker.cluster.bootstrap import FORMING_SECONDS
 
 PEERS = {"clustering.raft.bootstrap.peers": ("s1", "s2", "s3"), "busy.polling": False}
 
@@ -29,12 +30,13 @@ async def test_wait_ends_only_when_all_peers_have_joined(cluster):
         await poll(client.cluster.status, lambda status: problems_of(status, past=False) == missing)
 
     async def resume_later():
-        await trio.sleep(10)
+        await trio.sleep(20)
         cluster.resume("s3")
 
     cluster.tasks.start_soon(resume_later)
     output = await run_command("cluster status --wait", *cluster.addresses("s1"))
     assert "All is well: 3 servers" in output
+    assert output.count("still waiting, because s3 of clustering.raft.bootstrap.peers") == 1
     await create("s1", replicationFactor=-1)
     assert len((await described("s1", STREAM)).replicas) == 3
 
@@ -46,3 +48,21 @@ async def test_removed_peer_is_not_missing(cluster):
     await wait_exit(cluster, "s3")
     await restart(cluster, "s2")
     assert "All is well: 2 servers" in await run_command("cluster status --wait", *cluster.addresses("s2"))
+
+
+@scenario
+async def test_peer_that_never_joins_does_not_block_a_cluster_that_is_in_use(cluster):
+    await form_quiet(cluster, size=1)
+    await create("s1")
+    cluster.configure({"clustering.raft.bootstrap.peers": ("s1", "typo")})
+    await restart(cluster, "s1")
+    missing = "typo of clustering.raft.bootstrap.peers has not joined the cluster"
+    async with cluster.client() as client:
+        assert problems_of(await client.cluster.status(), past=False) == [missing]
+    await trio.sleep(FORMING_SECONDS)
+    await restart(cluster, "s1")
+    output = await run_command("cluster status --wait", *cluster.addresses())
+    assert "All is well" in output and f"s1: {missing}; start typo" in output
+    cluster.configure({"clustering.raft.bootstrap.peers": ("s1",)})
+    await restart(cluster, "s1")
+    assert missing not in await run_command("cluster status", *cluster.addresses())

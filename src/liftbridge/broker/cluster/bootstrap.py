@@ -21,7 +21,7 @@ Invariants:
 from __future__ import annotations
 
 import uuid
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
@@ -32,7 +32,9 @@ from liftbridge.broker.cluster.seeding import SeedElectionRunner
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import BootstrapError, JoinClusterDecision, NewClusterDecision
 from liftbridge.broker.services import ServerProblem
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.recovery import recoveries_of, replaces
+from liftbridge.core.metadata.validation import RESERVED_NAMES
 from liftbridge.protocol.names import NOT_JOINED_CAUSE
 
 # How long a new server looks for a cluster that it can join before it reports that the only cluster it has
@@ -41,6 +43,8 @@ SEARCH_TIMEOUT = 3.0
 # A server's announcement is ignored once it is this old. The limit allows for a slow startup.
 ANNOUNCEMENT_EXPIRY = 60.0
 FOREIGN_CLUSTER_CHECK_INTERVAL = 10.0
+# How long after the creation of its first stream a cluster still waits for its bootstrap peers.
+FORMING_SECONDS = 600
 _LOOKING = "looking for an existing cluster"
 
 
@@ -147,9 +151,19 @@ def missing_peers(
         yield ServerProblem(
             NOT_JOINED_CAUSE,
             f"{peer} of clustering.raft.bootstrap.peers has not joined the cluster",
-            f"start {peer} or check its log. If it is not meant to join, remove it from that setting",
+            f"start {peer} or check its log. If it is not meant to join, remove it from that setting and "
+            "restart each server that lists it",
             peer=peer,
         )
+
+
+def is_in_use(streams: Iterable[StreamRecord], now_ns: int) -> bool:
+    """Return whether a cluster is past its formation, after which a missing peer deserves only a notice.
+
+    Otherwise an outdated list of peers would block every rolling restart, even the one that corrects it.
+    """
+    before = now_ns - FORMING_SECONDS * 10**9
+    return any(stream.creation_ns < before and stream.name not in RESERVED_NAMES for stream in streams)
 
 
 async def find_cluster(

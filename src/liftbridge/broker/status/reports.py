@@ -12,11 +12,12 @@ Tests: tests/cli/clusters/test_cli_health.py.
 
 from __future__ import annotations
 
+import time
 from dataclasses import asdict
 
 from liftbridge import __version__
 from liftbridge.broker.authz.access import AccessControlService
-from liftbridge.broker.cluster.bootstrap import missing_peers
+from liftbridge.broker.cluster.bootstrap import is_in_use, missing_peers
 from liftbridge.broker.cluster.live_servers import ask_members
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.datadir.service import StorageService
@@ -79,7 +80,10 @@ class HealthReportCollector:
             health.problems.add(**asdict(each), broker=self._broker)
         peers = self._services.config.clustering.raft_bootstrap_peers
         for each in missing_peers(peers, self._state.brokers, self._services.data.cluster_id):
-            health.problems.add(**asdict(each), broker=self._broker)
+            if is_in_use(self._state.streams.values(), time.time_ns()):
+                health.notices.append(f"{each.reason}; {each.advice}")
+            else:
+                health.problems.add(**asdict(each), broker=self._broker)
         if kept := self._replicas.remover.problem():
             health.problems.add(**asdict(kept), broker=self._broker, stores=True, reads=True)
         found = []

@@ -22,6 +22,7 @@ from liftbridge.admin.streams.contents import problem_document
 from liftbridge.admin.upgrade import describe_versions, upgrade_document
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
+from liftbridge.protocol.names import NOT_JOINED_CAUSE
 from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL = 0.5
 """Seconds between two checks of an operation in progress."""
+# A bootstrap peer that is running normally joins within this time.
+_JOIN_SECONDS = 15.0
 
 
 @contextmanager
@@ -117,7 +120,7 @@ def status_command(options: argparse.Namespace) -> int:
 
     async def poll(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
         nonlocal healthy
-        found = await (_wait_until_healthy(client) if options.wait else client.cluster.status())
+        found = await (_wait_until_healthy(client, output) if options.wait else client.cluster.status())
         wrong = problems_of(found, past=not options.wait)
         healthy = not wrong
         _show(output, found, wrong)
@@ -136,13 +139,21 @@ async def wait_until_done(label: str, poll: Callable[[], Awaitable[int]]) -> Non
             most = max(most, left)
 
 
-async def _wait_until_healthy(client: lc.Client) -> ClusterStatus:
+async def _wait_until_healthy(client: lc.Client, output: CommandOutput) -> ClusterStatus:
     """Wait until the cluster is healthy and no operation is in progress, and return its status."""
     found = await client.cluster.status()
+    explain_at = anyio.current_time() + _JOIN_SECONDS
+    explained = set()
 
     async def poll() -> int:
         nonlocal found
         found = await client.cluster.status()
+        # A peer may be listed by mistake, in which case only the operator can end the wait.
+        for problem in (each for broker in found.brokers for each in broker.problems):
+            is_late = problem.cause == NOT_JOINED_CAUSE and anyio.current_time() >= explain_at
+            if is_late and problem.reason not in explained:
+                explained.add(problem.reason)
+                output.note(f"still waiting, because {problem}")
         return sum(finding.pending for finding in findings_of(found))
 
     await wait_until_done("waiting until all is well", poll)
