@@ -64,6 +64,7 @@ nav:
       - operations/proxies.md
       - operations/streams.md
       - operations/security.md
+      - operations/security-changes.md
       - operations/monitoring.md
       - operations/console.md
       - operations/upgrading.md

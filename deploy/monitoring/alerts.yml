@@ -314,6 +314,14 @@ groups:
           summary: "The last token of a client of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "`liftbridge token list` shows the client. Create another token for it, or revoke this one."
 
+      - alert: LiftbridgeTransitionUnfinished
+        expr: liftbridge_security_transition == 1
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has had {{ $labels.key }} for more than a day"
+          description: "`liftbridge cluster status` shows who still needs it. Remove the key to finish the transition."
+
       - alert: LiftbridgeFilesRunOut
         expr: process_open_fds{job="liftbridge"} / process_max_fds > 0.9
         for: 5m

@@ -51,6 +51,21 @@ tests:
               summary: The last token of a client of a:9300 expires in 5d 0h 0m 0s
               description: "`liftbridge token list` shows the client. Create another token for it, or revoke this one."
 
+  - name: a transition that one server finishes and another does not
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_security_transition{job="liftbridge", instance="a:9300", key="transition.old.secret"}', values: "1x1500"}
+      - {series: 'liftbridge_security_transition{job="liftbridge", instance="b:9300", key="transition.old.secret"}', values: "1x60"}
+    alert_rule_test:
+      - {eval_time: 23h, alertname: LiftbridgeTransitionUnfinished}
+      - eval_time: 25h
+        alertname: LiftbridgeTransitionUnfinished
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, instance: "a:9300", key: transition.old.secret}
+            exp_annotations:
+              summary: a:9300 has had transition.old.secret for more than a day
+              description: "`liftbridge cluster status` shows who still needs it. Remove the key to finish the transition."
+
   - name: a slow disk, and then an outage of NATS
     interval: 1m
     input_series:

@@ -14,7 +14,15 @@ from typing import Any
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from liftbridge.broker.peers import LinkToFollower, LinkToLeader, PeerLinkManager, ServerIdentity, handshake
+from liftbridge.broker.peers import (
+    ClusterSecrets,
+    LinkSecurity,
+    LinkToFollower,
+    LinkToLeader,
+    PeerLinkManager,
+    ServerIdentity,
+    handshake,
+)
 from liftbridge.broker.peers.call_pipe import HandshakeChannel, dial
 from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
@@ -27,6 +35,7 @@ from liftbridge.core.replication.messages import (
 )
 from liftbridge.native._replication import LinkedPartition
 from liftbridge.net.rpc import RpcLimits, RpcServer
+from liftbridge.net.rpc.tls_handshake import Weakness
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.util.wakeup import Wakeup
@@ -76,6 +85,8 @@ class Node:
         own: ServerIdentity | None,
         *,
         secret: bytes = SECRET,
+        old_secret: bytes | None = None,
+        or_plaintext: bool = False,
         client_tls: ssl.SSLContext | None = None,
         server_tls: ssl.SSLContext | None = None,
         limits: RpcLimits | None = None,
@@ -91,8 +102,7 @@ class Node:
         read_cycle = ReadCycle()
         self.peers = PeerLinkManager(
             lambda: self.own,
-            secret=secret,
-            ssl_context=client_tls,
+            security=LinkSecurity(ClusterSecrets(secret, old_secret), client_tls, or_plaintext=or_plaintext),
             whereabouts=self.map,
             deliver=self._deliver,
             answer=self._answer,
@@ -102,6 +112,7 @@ class Node:
         self.server = RpcServer(
             [Api(), self.peers.service],
             ssl_context=server_tls,
+            tolerated=[Weakness.PLAINTEXT] if or_plaintext else [],
             limits=limits,
             guard=guard,
             read_cycle=read_cycle,
@@ -381,7 +392,7 @@ async def greet(
     window: int = 1 << 20,
 ) -> Any:
     """Greet a server as another would, but for looking at who it is."""
-    return await Bold(messages, purpose, as_who, secret).connect(wanted.id, window)
+    return await Bold(messages, purpose, as_who, ClusterSecrets(secret)).connect(wanted.id, window)
 
 
 async def wait_idle() -> None:

@@ -196,7 +196,7 @@ def _notices(status: ClusterStatus) -> Iterator[HealthFinding]:
                 advice = f"Its calls wait, and nothing is lost. If it needs more, raise {each.quota}."
             by_text[str(each), advice].append(broker.id)
     for (text, advice), servers in by_text.items():
-        title = f"{listed(servers)}: {plain(text)}"
+        title = f"{listed(sorted(servers))}: {plain(text)}"
         yield HealthFinding(f"notice:{text}", "note", title, advice=advice, lines=(f"{title}.",))
 
 

@@ -1280,7 +1280,7 @@ class MetadataAnswer(_message.Message):
     def __init__(self, index: _Optional[int] = ..., code: _Optional[int] = ..., text: _Optional[str] = ..., not_controller: bool = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Announcement(_message.Message):
-    __slots__ = ("server_id", "cluster_id", "host", "port", "node_id", "incarnation", "others", "seeds", "proof")
+    __slots__ = ("server_id", "cluster_id", "host", "port", "node_id", "incarnation", "others", "seeds", "refuses_tls", "refuses_plaintext", "proof", "new_proof")
     SERVER_ID_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
@@ -1289,7 +1289,10 @@ class Announcement(_message.Message):
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     OTHERS_FIELD_NUMBER: _ClassVar[int]
     SEEDS_FIELD_NUMBER: _ClassVar[int]
+    REFUSES_TLS_FIELD_NUMBER: _ClassVar[int]
+    REFUSES_PLAINTEXT_FIELD_NUMBER: _ClassVar[int]
     PROOF_FIELD_NUMBER: _ClassVar[int]
+    NEW_PROOF_FIELD_NUMBER: _ClassVar[int]
     server_id: str
     cluster_id: bytes
     host: str
@@ -1298,11 +1301,14 @@ class Announcement(_message.Message):
     incarnation: bytes
     others: _containers.RepeatedScalarFieldContainer[str]
     seeds: bool
+    refuses_tls: bool
+    refuses_plaintext: bool
     proof: bytes
-    def __init__(self, server_id: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., node_id: _Optional[int] = ..., incarnation: _Optional[bytes] = ..., others: _Optional[_Iterable[str]] = ..., seeds: bool = ..., proof: _Optional[bytes] = ...) -> None: ...
+    new_proof: bytes
+    def __init__(self, server_id: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., node_id: _Optional[int] = ..., incarnation: _Optional[bytes] = ..., others: _Optional[_Iterable[str]] = ..., seeds: bool = ..., refuses_tls: bool = ..., refuses_plaintext: bool = ..., proof: _Optional[bytes] = ..., new_proof: _Optional[bytes] = ...) -> None: ...
 
 class ServerRun(_message.Message):
-    __slots__ = ("incarnation", "asker", "host", "port", "age_ms", "since_ns", "older", "proof")
+    __slots__ = ("incarnation", "asker", "host", "port", "age_ms", "since_ns", "older", "proof", "new_proof")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     ASKER_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
@@ -1311,6 +1317,7 @@ class ServerRun(_message.Message):
     SINCE_NS_FIELD_NUMBER: _ClassVar[int]
     OLDER_FIELD_NUMBER: _ClassVar[int]
     PROOF_FIELD_NUMBER: _ClassVar[int]
+    NEW_PROOF_FIELD_NUMBER: _ClassVar[int]
     incarnation: bytes
     asker: bytes
     host: str
@@ -1319,7 +1326,8 @@ class ServerRun(_message.Message):
     since_ns: int
     older: bool
     proof: bytes
-    def __init__(self, incarnation: _Optional[bytes] = ..., asker: _Optional[bytes] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., age_ms: _Optional[int] = ..., since_ns: _Optional[int] = ..., older: bool = ..., proof: _Optional[bytes] = ...) -> None: ...
+    new_proof: bytes
+    def __init__(self, incarnation: _Optional[bytes] = ..., asker: _Optional[bytes] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., age_ms: _Optional[int] = ..., since_ns: _Optional[int] = ..., older: bool = ..., proof: _Optional[bytes] = ..., new_proof: _Optional[bytes] = ...) -> None: ...
 
 class ServerCondition(_message.Message):
     __slots__ = ("has_disk", "has_nats", "sync", "round_trip")
@@ -1859,10 +1867,21 @@ class NewRevision(_message.Message):
     def __init__(self, server_id: _Optional[str] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class PeerProof(_message.Message):
-    __slots__ = ("proof",)
+    __slots__ = ("proof", "new_proof", "settings")
+    class SettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     PROOF_FIELD_NUMBER: _ClassVar[int]
+    NEW_PROOF_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
     proof: bytes
-    def __init__(self, proof: _Optional[bytes] = ...) -> None: ...
+    new_proof: bytes
+    settings: _containers.ScalarMap[str, str]
+    def __init__(self, proof: _Optional[bytes] = ..., new_proof: _Optional[bytes] = ..., settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ReachedServers(_message.Message):
     __slots__ = ("servers",)

@@ -12,6 +12,7 @@ from harness import Nats
 
 from liftbridge.broker.cluster import discovery as discovery_module
 from liftbridge.broker.cluster.discovery import AnnouncementError, ServerAnnouncement, ServerDiscovery, decode
+from liftbridge.broker.peers import ClusterSecrets
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.transport import NatsCredentials
@@ -38,7 +39,7 @@ class Around:
         connection = NatsConnection([self._url], name="test", purpose="test", credentials=NatsCredentials())
         self._nursery.start_soon(connection.run)
         await connection.wait_connected()
-        found = ServerDiscovery(connection, "test", lambda: own, secret)
+        found = ServerDiscovery(connection, "test", lambda: own, ClusterSecrets(secret))
         await found.start()
         if member:
             await self._nursery.start(found.run)
@@ -144,8 +145,8 @@ async def test_announcement_without_the_secret_is_ignored(tmp_path, caplog):
         assert own.announced.keys() == {"friend"}
         assert own.ignored == 2
         assert own.strangers.keys() == {"stranger", "guesser"}
-        assert caplog.text.count("server stranger at 127.0.0.1:9292 has no clustering.secret") == 1
-        assert caplog.text.count("server guesser at 127.0.0.1:9292 has another clustering.secret") == 1
+        assert caplog.text.count("a has a clustering.secret and stranger has none") == 1
+        assert caplog.text.count("guesser has another clustering.secret than a") == 1
 
 
 async def test_memory_for_unknown_servers_is_bounded(tmp_path, monkeypatch):
@@ -175,13 +176,13 @@ async def test_rate_of_answers_is_limited(tmp_path, monkeypatch):
 
 def test_announcement_is_decoded_unchanged():
     for cluster in (None, CLUSTER):
-        for secret in (b"", SECRET):
+        for secret in (ClusterSecrets(), ClusterSecrets(SECRET)):
             said = announcement("server-1", cluster)
             assert decode(said.encode(secret), secret) == said
 
 
 def test_server_without_secret_sees_servers_with_secret():
-    assert decode(announcement("a").encode(SECRET), b"") == announcement("a")
+    assert decode(announcement("a").encode(ClusterSecrets(SECRET)), ClusterSecrets()) == announcement("a")
 
 
 @pytest.mark.parametrize(
@@ -199,4 +200,4 @@ def test_server_without_secret_sees_servers_with_secret():
 )
 def test_garbage_is_not_an_announcement(data):
     with pytest.raises(AnnouncementError):
-        decode(data, b"")
+        decode(data, ClusterSecrets())

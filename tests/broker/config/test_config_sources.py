@@ -142,6 +142,11 @@ OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "limits.flood.period": ("1s", lambda c: c.limits.flood_period, 10**9),
     "nats.token": ("s3cret", lambda c: c.nats.token, "s3cret"),
     "clustering.secret.file": ("a-secret", lambda c: c.clustering.secret, "sixteen characters"),
+    "transition.accept.plaintext": ("true", lambda c: c.transition.accept_plaintext, True),
+    "transition.accept.no.certificate": ("true", lambda c: c.transition.accept_no_certificate, True),
+    "transition.accept.no.secret": ("true", lambda c: c.transition.accept_no_secret, True),
+    "transition.old.secret": ("fedcba9876543210", lambda c: c.transition.old_secret, "fedcba9876543210"),
+    "transition.old.secret.file": ("a-secret", lambda c: c.transition.old_secret, "sixteen characters"),
     "nats.password.file": ("a-secret", lambda c: c.nats.password, "sixteen characters"),
     "nats.token.file": ("a-secret", lambda c: c.nats.token, "sixteen characters"),
     "nats.credentials": ("user.creds", lambda c: c.nats.credentials, Path("user.creds")),
@@ -191,6 +196,11 @@ OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
 }
 # Keys that need another one beside them, or exclude it.
 PARTNERS = {
+    "transition.accept.plaintext": ["tls.key", "tls.cert"],
+    "transition.accept.no.certificate": ["tls.key", "tls.cert", "tls.client.auth.enabled"],
+    "transition.accept.no.secret": ["clustering.secret"],
+    "transition.old.secret": ["clustering.secret"],
+    "transition.old.secret.file": ["clustering.secret"],
     "tls.key": ["tls.cert"],
     "tls.cert": ["tls.key"],
     "tls.client.auth.enabled": ["tls.key", "tls.cert"],
@@ -461,6 +471,21 @@ def test_file_of_gufo_liftbridge_test_helper_loads(load_text: Load) -> None:
             "listen: localhost:0\ntls.client.authz: {enabled: true, model: m, policy: p, tokens: t}\n"
             "http: {authz.enabled: true, listen: ':9300'}",
             "http.authz.enabled: true without TLS",
+        ),
+        ("transition.accept.plaintext: true", "transition.accept.plaintext is set without tls.cert"),
+        ("transition.accept.no.certificate: true", "is set without tls.client.auth.enabled"),
+        ("transition.accept.no.secret: true", "is set without clustering.secret"),
+        ("transition.old.secret: 0123456789abcdef", "is set without clustering.secret"),
+        ("{clustering.secret: 0123456789abcdef, transition.old.secret: 0123456789abcdef}", "is the same as"),
+        (
+            "clustering.secret: 0123456789abcdef\n"
+            "transition: {old.secret: fedcba9876543210, accept.no.secret: true}",
+            "are both set",
+        ),
+        (
+            "tls: {key: k, cert: c, client.authz: {enabled: true, model: m, policy: p, tokens: t}}\n"
+            "transition.accept.plaintext: true",
+            "would let tokens cross the network",
         ),
         ("nats.password: secret", "nats.password is set without nats.user"),
         ("nats: {user: a, token: b}", "nats.user and nats.token are different ways"),

@@ -9,7 +9,7 @@ import pytest
 import trio
 from peers_support import CLUSTER, HOST, SECRET, Ends, Node, greet, linked, net, own, refused, stranger
 
-from liftbridge.broker.peers import HandshakeError, LinkError, LinkRefusalReason, link_limits
+from liftbridge.broker.peers import ClusterSecrets, HandshakeError, LinkError, LinkRefusalReason, link_limits
 from liftbridge.broker.peers.handshake import LinkHandshake, check_certificate
 from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.proto import internal_pb2
@@ -37,7 +37,7 @@ async def test_servers_with_different_secrets_are_not_linked(secrets, purpose, c
         await refused(other, LinkRefusalReason.SECRET)
         assert other.peers.linked == one.peers.linked == ()
     assert "clustering.secret" in caplog.text
-    assert "another secret" not in caplog.text.replace("has another secret", "")
+    assert "another secret" not in caplog.text
 
 
 async def test_refused_server_is_logged_once(caplog):
@@ -57,28 +57,17 @@ async def test_accepting_server_must_prove_the_secret():
     async with net() as made:
         victim = await made.add(Node(own(1)), dials=True)
         false = Node(own(2), secret=b"guessed")
-        false.peers._secret = _Forgiving(b"guessed")
+        false.peers.security.secrets = _Forgiving(b"guessed")
         await made.add(false, dials=False)
         await refused(victim, LinkRefusalReason.SECRET)
         assert victim.peers.linked == ()
 
 
-class _Forgiving(bytes):
+class _Forgiving(ClusterSecrets):
     """A secret whose holder believes everybody."""
 
-
-@pytest.fixture(autouse=True)
-def _forgive(monkeypatch):
-    """Have servers with a `_Forgiving` secret take any proof: they are the attackers of these tests."""
-    check = LinkHandshake._check
-
-    async def believing(self, side, server_id):
-        if isinstance(self._secret, _Forgiving):
-            await self._messages.receive_one()
-        else:
-            await check(self, side, server_id)
-
-    monkeypatch.setattr(LinkHandshake, "_check", believing)
+    def verify(self, message, covered):
+        return self.current
 
 
 async def test_replayed_proof_is_refused():
@@ -208,7 +197,7 @@ async def test_error_of_the_first_address_is_reported(caplog):
             node.map.servers["s2"] = (2, [closed.getsockname(), node.address])
             while "s2" not in node.peers.unreachable:
                 await trio.sleep(0.01)
-            assert "refused" in node.peers.unreachable["s2"]
+            assert "refused" in str(node.peers.unreachable["s2"])
             assert not node.peers.refusals
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
 
@@ -276,9 +265,9 @@ async def _hello(messages, **changes):
 
 
 async def _prove(messages):
-    greeting = LinkHandshake(messages, PeerLinkKind.CONTROL, own(1), SECRET)
+    greeting = LinkHandshake(messages, PeerLinkKind.CONTROL, own(1), ClusterSecrets(SECRET))
     greeting._bind(messages.hello, await messages.receive_one())
-    await greeting._prove(b"connects")
+    await greeting._prove(b"connects", ClusterSecrets(SECRET))
     await messages.receive_one()
 
 

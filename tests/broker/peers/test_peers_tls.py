@@ -188,7 +188,7 @@ async def test_links_stay_open_while_certificates_are_renewed(authority):
         one, other = await made.add(authority.node(1)), await made.add(authority.node(2))
         await linked(one, other)
         link = one.peers._links.control(2)
-        one.peers.use_tls(authority.client())
+        one.peers.security.use_tls(authority.client())
         one.server.use_tls(authority.server(mutual=True))
         await linked(one, other)
         assert link.lost is None

@@ -9,7 +9,6 @@ Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_ev
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Iterator
 
 import trio
@@ -158,16 +157,12 @@ class ApiService(BaseServerService):
         self.tasks.start_soon(retrying, "key_fences", self._editor.keying.lift_abandoned_fences)
         self.tasks.start_soon(retrying, "monitoring", self._connections.warn_if_open)
         self.tasks.start_soon(retrying, "monitoring", self._publishers.run)
+        use_peer_tls = cluster_service.cluster.peers.security.use_tls
         self.tasks.start_soon(
-            self._services[AccessControlService].run, self._connections.rpc.use_tls, self._use_peer_tls
+            self._services[AccessControlService].run, self._connections.rpc.use_tls, use_peer_tls
         )
         partitions.finish_startup()
         self._services[MaintenanceService].finish_startup()
-
-    def _use_peer_tls(self, ssl_context: ssl.SSLContext) -> None:
-        self._cluster_service.cluster.peers.use_tls(ssl_context)
-        assert self._forwarder is not None, "certificates are reloaded after the start"
-        self._forwarder.upstreams.use_tls(ssl_context)
 
     def _add_services(self) -> None:
         """Create the components that depend on the internal streams, and register the gRPC servicers."""

@@ -62,10 +62,14 @@ class AccessControlService(BaseServerService):
 
     async def read(self) -> None:
         """Read all files. Raises ConfigError."""
-        self.server_tls = server_ssl_context(self._config.tls)
+        self.server_tls = self._server_context()
         self.authorizer = _authorizer(self._config)
         self.peer_tls = peer_ssl_context(self._config.tls, self._config.clustering)
         await trio.to_thread.run_sync(self.certificates.read)
+
+    def _server_context(self) -> ssl.SSLContext | None:
+        config = self._config
+        return server_ssl_context(config.tls, accept_no_certificate=config.transition.accept_no_certificate)
 
     def reload(self) -> None:
         """Request a reload of all files. This also works before `run` and during another reload."""
@@ -111,7 +115,7 @@ class AccessControlService(BaseServerService):
         tls = self._config.tls
         clustering = self._config.clustering
         try:
-            context = await trio.to_thread.run_sync(server_ssl_context, tls)
+            context = await trio.to_thread.run_sync(self._server_context)
             to_peers = await trio.to_thread.run_sync(peer_ssl_context, tls, clustering)
             new = await trio.to_thread.run_sync(self.certificates.read_again)
         except ConfigError as error:

@@ -205,10 +205,7 @@ async def find_cluster(
                 failures.append(
                     cluster_id if isinstance(cluster_id, str) else f"{server_id} is in another cluster"
                 )
-            decision = WaitForClusterDecision(
-                f"{'; '.join(failures)}. Servers need direct connections: check the network, or set "
-                "clustering.host and clustering.port there to an address that this server reaches"
-            )
+            decision = WaitForClusterDecision("; ".join(failures))
         search.reason = step.reason if step and decision.reason == _LOOKING else decision.reason
         await discovery.ask()
         with trio.move_on_after(DISCOVERY_INTERVAL if step is None else step.pause):

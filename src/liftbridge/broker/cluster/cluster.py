@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import uuid
+from collections.abc import Iterator
 from functools import partial
 
 import trio
@@ -36,6 +37,7 @@ from liftbridge.broker.cluster.safeguards.lost_replicas import finish_loss_repor
 from liftbridge.broker.cluster.safeguards.namespace_conflicts import NamespaceConflictDetector
 from liftbridge.broker.cluster.safeguards.revision_exchange import REVISION, DataDirRevisionBroadcaster
 from liftbridge.broker.cluster.startup import ClusterStartup
+from liftbridge.broker.config.shared_settings import differences, shared_settings
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.boot_marker import boot_id
@@ -43,7 +45,14 @@ from liftbridge.broker.datadir.manifest import store_manifest
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER
 from liftbridge.broker.metadata.initial_journal import expected_refill
-from liftbridge.broker.peers import AddressBook, PeerLinkManager, ServerIdentity
+from liftbridge.broker.peers import (
+    AddressBook,
+    ClusterSecrets,
+    HandshakeError,
+    LinkSecurity,
+    PeerLinkManager,
+    ServerIdentity,
+)
 from liftbridge.broker.requests import DetourTable, RequestRouter, UnreachableError
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
@@ -90,9 +99,10 @@ class ClusterMember:
         self._heartbeats: HeartbeatSender | None = None
         self._registration: BrokerRegistrationTask | None = None
         connection = connections.publishes
-        secret = (config.clustering.secret or "").encode()
+        secrets = ClusterSecrets.of(config)
+        self._shared_settings = shared_settings(config)
         namespace = config.clustering.namespace
-        self._discovery = ServerDiscovery(connection, namespace, self._announcement, secret)
+        self._discovery = ServerDiscovery(connection, namespace, self._announcement, secrets)
         self._address_book = ServerAddressBook(data, self._discovery)
         self._former_members = FormerMemberGuard(
             data, self._discovery, lambda *where: self.peers.identity_at(*where)
@@ -104,7 +114,7 @@ class ClusterMember:
             data.server_id,
             self._incarnation,
             connections.addresses.servers[0],
-            secret,
+            secrets,
             self._incarnation_at,
             lambda: recoveries_of(data.cluster_id) > 0,
         )
@@ -116,8 +126,11 @@ class ClusterMember:
         self.lease = PartitionLeaderLease(self.timeouts.lease)
         self._create_links = partial(
             PeerLinkManager,
-            secret=secret,
-            ssl_context=services[AccessControlService].peer_tls,
+            security=LinkSecurity(
+                secrets,
+                services[AccessControlService].peer_tls,
+                or_plaintext=config.transition.accept_plaintext,
+            ),
             answer=self.requests.dispatch,
             read_cycle=services.read_cycle,
             timeouts=self.timeouts,
@@ -186,6 +199,15 @@ class ClusterMember:
             return self._startup.search.reason
         if self._heartbeats.active:
             return ""
+        # Until its metadata is applied, a server may know the others only from their announcements.
+        strangers = {
+            each.server_id: each.secret_mismatch
+            for each in self._discovery.strangers.values()
+            if each.cluster_id == self._data.cluster_id and each.server_id not in self.peers.linked
+        }
+        if mismatches := strangers | self.mismatches:
+            server_id = min(mismatches)
+            return f"there is no link to {server_id}: {mismatches[server_id]}"
         if missing := sorted({*self._address_book.anybody()} - {*self.peers.linked}):
             return f"there is no link to {', '.join(map(self._address_book.described, missing))}"
         assert self._registration is not None, "run() creates it together with the sessions"
@@ -389,10 +411,26 @@ class ClusterMember:
         """The active brokers that cannot be reached at their advertised addresses, with the reasons."""
         brokers = {} if self._controller is None else self._controller.state.brokers
         return {
-            server_id: reason
-            for server_id, reason in self.peers.unreachable.items()
+            server_id: str(failure)
+            for server_id, failure in self.peers.unreachable.items()
             if server_id in brokers and brokers[server_id].alive
         }
+
+    @property
+    def mismatches(self) -> dict[str, str]:
+        """The servers whose security settings do not fit those of this one, with the reasons and remedies."""
+        return {
+            server_id: str(failure)
+            for server_id, failure in self.peers.unreachable.items()
+            if isinstance(failure, HandshakeError) and failure.is_mismatch
+        }
+
+    def notices(self) -> Iterator[str]:
+        """Yield the settings that differ among the linked servers, and the new servers that cannot join."""
+        linked = filter(None, map(self.peers.identity_on_link, self.peers.linked))
+        settings = {each.server_id: each.settings for each in linked}
+        yield from differences({**settings, self._data.server_id: self._shared_settings})
+        yield from self._discovery.refused_applicants()
 
     def _leader_of(self, name: str, number: int) -> str:
         stream = self.controller.state.streams.get(name)
@@ -420,6 +458,7 @@ class ClusterMember:
             self._incarnation,
             has_controller,
             controller.state.feature_level,
+            settings=self._shared_settings,
         )
 
     def _guest_links(self, guest: ServerIdentity, address_book: AddressBook) -> PeerLinkManager:
@@ -438,6 +477,8 @@ class ClusterMember:
             self._incarnation.bytes,
             tuple(others),
             seeding is not None,
+            refuses_tls=not self._config.tls.enabled,
+            refuses_plaintext=self._config.tls.enabled and not self._config.transition.accept_plaintext,
         )
 
     async def _incarnation_at(self, server_id: str, address: Address) -> uuid.UUID | None:

@@ -16,33 +16,38 @@ Invariants:
 
 from __future__ import annotations
 
-import hmac
 import logging
 import uuid
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from types import MappingProxyType
 
 import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.datadir.identity import DataDirectoryError, check_server_id
+from liftbridge.broker.peers import ClusterSecrets
+from liftbridge.broker.peers.link_connection import plaintext_error
 from liftbridge.core.metadata.recovery import replaces
 from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.net.nats.presence import SubscriberPresenceProbe
 from liftbridge.proto import internal_pb2
+from liftbridge.util.printable import printable
 
 logger = logging.getLogger("liftbridge.discovery")
 
 MAX_SERVERS = 1024
+MAX_APPLICANTS = 10  # servers that the status lists as unable to join
 MAX_LOGGED = 256  # distinct warnings about other servers
 # The minimum interval between announcements. A response to a discovery request may be delayed this long.
 MIN_ANNOUNCE_INTERVAL = 0.1
 # The interval at which a server repeats its discovery request while it searches for others.
 DISCOVERY_INTERVAL = 0.5
 MAX_ANNOUNCEMENT_BYTES = 1024
-PROOF_BYTES = 64  # room for the HMAC field of an announcement
+PROOF_BYTES = 80  # room for the HMAC fields of an announcement
+# How long a server that cannot join is reported after its last announcement.
+APPLICANT_EXPIRY = 60.0
 _CONTEXT = b"liftbridge announcement\0"
 
 
@@ -57,6 +62,8 @@ class ServerAnnouncement:
         others: further addresses to try.
         seeds: whether it is a seed that may create a cluster. If so, `cluster_id` is the cluster that it is
             about to create. Earlier versions do not send this field.
+        refuses_tls, refuses_plaintext: what its port does not accept. Earlier versions send neither.
+        secret_mismatch: why its secret does not fit that of the receiver. Empty if it does.
     """
 
     server_id: str
@@ -67,14 +74,16 @@ class ServerAnnouncement:
     incarnation: bytes = b""
     others: tuple[tuple[str, int], ...] = ()
     seeds: bool = False
+    refuses_tls: bool = False
+    refuses_plaintext: bool = False
+    secret_mismatch: str = field(default="", compare=False)
 
     @property
     def addresses(self) -> Sequence[tuple[str, int]]:
         """All addresses, in the order in which to try them."""
         return ((self.host, self.port), *self.others)
 
-    def encode(self, secret: bytes) -> bytes:
-        """Encode the announcement. `secret` is the cluster secret, or empty."""
+    def encode(self, secrets: ClusterSecrets) -> bytes:
         message = internal_pb2.Announcement(
             server_id=self.server_id,
             cluster_id=b"" if self.cluster_id is None else self.cluster_id.bytes,
@@ -84,11 +93,12 @@ class ServerAnnouncement:
             incarnation=self.incarnation,
             others=[f"{host}:{port}" for host, port in self.others],
             seeds=self.seeds,
+            refuses_tls=self.refuses_tls,
+            refuses_plaintext=self.refuses_plaintext,
         )
         while message.ByteSize() > MAX_ANNOUNCEMENT_BYTES - PROOF_BYTES:
             message.others.pop()
-        if secret:
-            message.proof = _proof(secret, message)
+        secrets.sign(message, _covered)
         return message.SerializeToString()
 
     @property
@@ -109,8 +119,8 @@ class AnnouncementError(ValueError):
         self.stranger = stranger
 
 
-def decode(data: bytes, secret: bytes) -> ServerAnnouncement:
-    """Decode an announcement. Raises AnnouncementError."""
+def decode(data: bytes, secrets: ClusterSecrets, own_id: str = "this server") -> ServerAnnouncement:
+    """Decode an announcement that the server `own_id` has received. Raises AnnouncementError."""
     message = internal_pb2.Announcement()
     if len(data) > MAX_ANNOUNCEMENT_BYTES:
         raise AnnouncementError(f"an announcement has more than {MAX_ANNOUNCEMENT_BYTES} bytes")
@@ -118,8 +128,6 @@ def decode(data: bytes, secret: bytes) -> ServerAnnouncement:
         message.ParseFromString(data)
     except DecodeError as error:
         raise AnnouncementError(f"invalid announcement: {error}") from error
-    proof = message.proof
-    message.ClearField("proof")
     try:
         check_server_id(message.server_id)
     except DataDirectoryError as error:
@@ -130,6 +138,7 @@ def decode(data: bytes, secret: bytes) -> ServerAnnouncement:
         )
     cluster_id = uuid.UUID(bytes=message.cluster_id) if message.cluster_id else None
     others = tuple(filter(None, map(_address, message.others)))
+    is_proven = secrets.verify(message, _covered) is not None
     announcement = ServerAnnouncement(
         message.server_id,
         cluster_id,
@@ -139,12 +148,14 @@ def decode(data: bytes, secret: bytes) -> ServerAnnouncement:
         message.incarnation,
         others,
         message.seeds,
+        message.refuses_tls,
+        message.refuses_plaintext,
+        "" if is_proven else secrets.mismatch(own_id, message.server_id, message),
     )
-    if secret and not hmac.compare_digest(proof, _proof(secret, message)):
+    if secrets.are_required and not is_proven:
         raise AnnouncementError(
-            f"server {message.server_id} at {message.host}:{message.port} has "
-            f"{'another' if proof else 'no'} clustering.secret: give it the same secret as this server, or "
-            "a separate clustering.namespace",
+            f"at {message.host}:{message.port}, {announcement.secret_mismatch}. A separate cluster needs its "
+            "own clustering.namespace",
             announcement,
         )
     return announcement
@@ -156,8 +167,16 @@ def _address(text: str) -> tuple[str, int] | None:
     return (host, int(port)) if valid else None
 
 
-def _proof(secret: bytes, message: internal_pb2.Announcement) -> bytes:
-    return hmac.digest(secret, _CONTEXT + message.SerializeToString(deterministic=True), "sha256")
+def _covered(message: internal_pb2.Announcement) -> bytes:
+    return _CONTEXT + message.SerializeToString(deterministic=True)
+
+
+def _mismatch(own: ServerAnnouncement, other: ServerAnnouncement) -> str:
+    """Return why the security settings of two servers do not fit together, or ""."""
+    for secure, plain in ((own, other), (other, own)):
+        if secure.refuses_plaintext and plain.refuses_tls:
+            return str(plaintext_error(f"{secure.server_id} requires TLS, and {plain.server_id} lacks it"))
+    return other.secret_mismatch
 
 
 class ServerDiscovery:
@@ -178,7 +197,7 @@ class ServerDiscovery:
         connection: NatsConnection,
         namespace: str,
         own: Callable[[], ServerAnnouncement],
-        secret: bytes = b"",
+        secrets: ClusterSecrets,
     ) -> None:
         """`own` returns the current announcement of this server."""
         self.ignored = 0
@@ -189,7 +208,7 @@ class ServerDiscovery:
         self._subject = f"{namespace}.servers"
         self._request_subject = f"{namespace}.servers.ask"
         self._own = own
-        self._secret = secret
+        self._secrets = secrets
         self._sink = MessageCollectingSink(self)
         self._requests = MessageCollectingSink(self)
         self._announced: dict[str, ServerAnnouncement] = {}
@@ -197,6 +216,9 @@ class ServerDiscovery:
         self._asked = trio.Event()
         self._listens = False
         self._strangers: dict[str, ServerAnnouncement] = {}
+        self._applicants: dict[
+            str, tuple[float, str]
+        ] = {}  # when each was last heard, and why it cannot join
         self._changed = trio.Event()
         self._logged: set[str] = set()  # the warnings about other servers that were already logged
 
@@ -213,6 +235,14 @@ class ServerDiscovery:
     def strangers(self) -> Mapping[str, ServerAnnouncement]:
         """The latest announcements of servers without the cluster secret. Any NATS client can forge them."""
         return MappingProxyType(self._strangers)
+
+    def refused_applicants(self) -> Iterator[str]:
+        """Describe the new servers whose security settings keep them out. Any NATS client can forge these.
+
+        Servers that are members already are found by connecting to them (`peers/reachability.py`).
+        """
+        since = trio.current_time() - APPLICANT_EXPIRY
+        return (text for _, (heard, text) in sorted(self._applicants.items()) if heard >= since)
 
     async def start(self) -> None:
         """Subscribe to announcements. Raises NatsPermissionError."""
@@ -244,7 +274,7 @@ class ServerDiscovery:
 
         Call this before `start`, or this server's own subscription would count.
         """
-        alone = await presence.is_alone_on(self._subject, self._own().encode(self._secret))
+        alone = await presence.is_alone_on(self._subject, self._own().encode(self._secrets))
         self.unheard = bool(alone)
         return alone
 
@@ -278,13 +308,16 @@ class ServerDiscovery:
                     self.nobody = True
                     self._notify()
                 continue
+            own = self._own()
             try:
-                announcement = decode(payload, self._secret)
+                announcement = decode(payload, self._secrets, own.server_id)
             except AnnouncementError as error:
                 self._ignore(error)
-                self._remember_stranger(error.stranger)
+                if error.stranger is not None:
+                    self._remember_stranger(error.stranger)
+                    self._check_applicant(own, error.stranger)
                 continue
-            own = self._own()
+            self._check_applicant(own, announcement)
             if announcement.server_id != own.server_id:
                 self._remember(announcement)
             elif not announcement.incarnation and own.incarnation:
@@ -296,6 +329,7 @@ class ServerDiscovery:
             self._ignore(AnnouncementError(f"more than {MAX_SERVERS} servers announce themselves"))
             return
         self._heard[server_id] = trio.current_time()
+        self._strangers.pop(server_id, None)
         if replaces(self._own().cluster_id, announcement.cluster_id):
             self.former[server_id] = announcement
         if self._announced.get(server_id) == announcement:
@@ -304,8 +338,17 @@ class ServerDiscovery:
         self._warn_foreign(announcement)
         self._notify()
 
-    def _remember_stranger(self, stranger: ServerAnnouncement | None) -> None:
-        if stranger is None or self._strangers.get(stranger.server_id) == stranger:
+    def _check_applicant(self, own: ServerAnnouncement, other: ServerAnnouncement) -> None:
+        self._applicants.pop(other.server_id, None)
+        if own.runs and not other.runs and (mismatch := _mismatch(own, other)):
+            text = printable(f"server {other.server_id} at {other.host}:{other.port} cannot join: {mismatch}")
+            self._warn(text)
+            self._applicants[other.server_id] = trio.current_time(), text
+            if len(self._applicants) > MAX_APPLICANTS:
+                del self._applicants[next(iter(self._applicants))]
+
+    def _remember_stranger(self, stranger: ServerAnnouncement) -> None:
+        if self._strangers.get(stranger.server_id) == stranger:
             return
         if stranger.server_id in self._strangers or len(self._strangers) < MAX_SERVERS:
             self._strangers[stranger.server_id] = stranger
@@ -358,7 +401,7 @@ class ServerDiscovery:
             logger.warning("no further warnings will be logged about servers rejected on %s", self._subject)
 
     async def _announce(self) -> None:
-        await self._publish(self._subject, self._own().encode(self._secret))
+        await self._publish(self._subject, self._own().encode(self._secrets))
 
     async def _publish(self, where: str, payload: bytes) -> None:
         try:

@@ -36,7 +36,11 @@ DEFAULT_PORT = 9292
 TIMEOUT = 100 * MILLISECOND
 # Environment variables with secrets, which are withheld from child processes such as the embedded NATS
 # server.
-SECRET_VARIABLES = (MASTER_KEY_VARIABLE, *sources.variables("clustering.secret"))
+SECRET_VARIABLES = (
+    MASTER_KEY_VARIABLE,
+    *sources.variables("clustering.secret"),
+    *sources.variables("transition.old.secret"),
+)
 
 T = TypeVar("T")
 
@@ -257,6 +261,23 @@ class TlsConfig:
     def enabled(self) -> bool:
         """Whether the gRPC API is served over TLS."""
         return self.key is not None and self.cert is not None
+
+
+@dataclass(frozen=True)
+class TransitionConfig:
+    """`transition.*`: what a server still accepts while its cluster changes its security settings."""
+
+    accept_plaintext: bool = _option(values.boolean(), False)
+    """† Accept clients and servers without TLS too, and connect without it to servers that do not offer it.
+    Needs `tls.cert`."""
+    accept_no_certificate: bool = _option(values.boolean(), False)
+    """† Accept TLS clients that present no certificate. Needs `tls.client.auth.enabled`."""
+    accept_no_secret: bool = _option(values.boolean(), False)
+    """† Accept servers that have no `clustering.secret`, although this one has."""
+    old_secret: str | None = _option(values.secret(16), None, show=False)
+    """† Accept servers that have this secret instead of `clustering.secret`."""
+    old_secret_file: Path | None = _option(values.file_path(), None)
+    """† A file that contains `transition.old.secret`."""
 
 
 @dataclass(frozen=True)
@@ -490,6 +511,7 @@ class ServerConfig:
     streams: StreamsConfig = field(default_factory=StreamsConfig)
     clustering: ClusteringConfig = field(default_factory=ClusteringConfig)
     tls: TlsConfig = field(default_factory=TlsConfig)
+    transition: TransitionConfig = field(default_factory=TransitionConfig)
     nats: NatsConfig = field(default_factory=NatsConfig)
     batch: BatchConfig = field(default_factory=BatchConfig)
     logging: LoggingConfig = field(default_factory=LoggingConfig)

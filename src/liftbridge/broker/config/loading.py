@@ -146,6 +146,7 @@ def _check_combinations(config: ServerConfig) -> None:
             "set tls.key and tls.cert, or listen on this machine only (listen: 127.0.0.1:9292)"
         )
     _check_http(config)
+    _check_transition(config, tokens=tokens)
     if nats.password is not None and nats.user is None:
         raise ConfigError("nats.password is set without nats.user; set both, or nats.token for a token")
     ways = {"nats.user": nats.user, "nats.token": nats.token, "nats.credentials": nats.credentials}
@@ -192,6 +193,39 @@ def _check_http(config: ServerConfig) -> None:
         raise ConfigError(
             "http.authz.enabled: true without TLS would let tokens cross the network in plain text; set "
             "tls.key and tls.cert, or use a loopback address for http.listen"
+        )
+
+
+def _check_transition(config: ServerConfig, *, tokens: bool) -> None:
+    transition = config.transition
+    tls = config.tls
+    secret = config.clustering.secret
+    for key, value, needed_key, needed in (
+        ("accept.plaintext", transition.accept_plaintext, "tls.cert", tls.enabled),
+        (
+            "accept.no.certificate",
+            transition.accept_no_certificate,
+            "tls.client.auth.enabled",
+            tls.client_auth_enabled,
+        ),
+        ("accept.no.secret", transition.accept_no_secret, "clustering.secret", secret),
+        ("old.secret", transition.old_secret, "clustering.secret", secret),
+    ):
+        if value and not needed:
+            raise ConfigError(f"transition.{key} is set without {needed_key}; set both, or neither")
+    if transition.accept_no_secret and transition.old_secret:
+        raise ConfigError(
+            "transition.accept.no.secret and transition.old.secret are both set; keep the first if the other "
+            "servers have no secret, and otherwise the second"
+        )
+    if transition.old_secret and transition.old_secret == secret:
+        raise ConfigError(
+            "transition.old.secret is the same as clustering.secret; give the new secret as clustering.secret"
+        )
+    if transition.accept_plaintext and tokens and not is_loopback(config.bind_address[0]):
+        raise ConfigError(
+            "transition.accept.plaintext would let tokens cross the network in plain text; finish the "
+            "transition to TLS before you set tls.client.authz.tokens"
         )
 
 
@@ -245,6 +279,12 @@ def _warnings(
         )
     if config.tls.client_auth_ca is not None and not config.tls.client_auth_enabled:
         warnings.append("tls.client.auth.ca has no effect while tls.client.auth.enabled is false")
+    transition = config.transition
+    if config.tls.client_authz_enabled and (transition.accept_plaintext or transition.accept_no_certificate):
+        warnings.append(
+            "tls.client.authz.enabled denies the calls of clients without a certificate or a token, also "
+            "during a transition; enable it when the transition is finished"
+        )
     if config.clustering.tls_ca is not None and not config.tls.enabled:
         warnings.append("clustering.tls.ca has no effect without tls.cert and tls.key")
     for key, file in (("policy", config.tls.client_authz_policy), ("tokens", config.tls.client_authz_tokens)):

@@ -22,6 +22,7 @@ _HEADINGS = {
     "Streams": ("streams",),
     "Clustering": ("clustering",),
     "TLS of the gRPC API": ("tls",),
+    "Changing security in a running cluster": ("transition",),
     "NATS": ("nats",),
     "Cursors, activity, groups, telemetry": ("cursors", "activity", "groups", "queues", "telemetry"),
     "Mirrors": ("mirrors",),

@@ -22,6 +22,7 @@ SECRET_FILES = {
     "clustering.secret.file": "clustering.secret",
     "nats.password.file": "nats.password",
     "nats.token.file": "nats.token",
+    "transition.old.secret.file": "transition.old.secret",
 }
 
 

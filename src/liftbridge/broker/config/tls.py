@@ -18,18 +18,19 @@ from liftbridge.util.pem_files import load_authorities, load_pair, read_text
 from liftbridge.util.reloading_tls import ReloadingSSLContext
 
 
-def server_ssl_context(tls: TlsConfig) -> ssl.SSLContext | None:
+def server_ssl_context(tls: TlsConfig, *, accept_no_certificate: bool = False) -> ssl.SSLContext | None:
     """Return the context for the gRPC listener (ALPN h2), or None when TLS is off.
 
     With client authentication, a client needs a certificate signed by `tls.client.auth.ca`, or by one of the
-    system's CAs if that key is unset. If tokens are enabled, the certificate is optional but must be valid.
+    system's CAs if that key is unset. With tokens or `accept_no_certificate`, the certificate is optional
+    but must be valid.
     """
     if tls.key is None or tls.cert is None:
         return None
     context = _context_with_certificate(ssl.PROTOCOL_TLS_SERVER, "h2", tls.cert, tls.key)
     if tls.client_auth_enabled:
         tokens = tls.client_authz_enabled and tls.client_authz_tokens is not None
-        context.verify_mode = ssl.CERT_OPTIONAL if tokens else ssl.CERT_REQUIRED
+        context.verify_mode = ssl.CERT_OPTIONAL if tokens or accept_no_certificate else ssl.CERT_REQUIRED
         # A resumed session skips the verification of the certificate chain, and would get a new ticket, so a
         # client could outlast its certificates forever. See also `accept_tls`.
         context.options |= ssl.OP_NO_TICKET

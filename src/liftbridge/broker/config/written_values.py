@@ -20,7 +20,7 @@ from liftbridge.broker.config.values import Raw, RawConfigValue
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.util.user_text import is_variable, suspicion, unwrapped
 
-SECRETS = frozenset({"clustering.secret", "nats.password", "nats.token"})
+SECRETS = frozenset({"clustering.secret", "nats.password", "nats.token", "transition.old.secret"})
 EXACT = SECRETS | {"clustering.server.id", "clustering.namespace"}
 _HOST_AND_PORT = re.compile(r"([^\s:\[\]]+|\[[^\[\]]+\]):([0-9]{1,5})")
 

@@ -26,6 +26,11 @@ from liftbridge.broker.config.tls import nats_ssl_context
 from liftbridge.broker.connections.gaps import DeliveryGapTracker
 from liftbridge.broker.connections.own_addresses import AdvertisedAddresses, find_own_addresses
 from liftbridge.broker.connections.port import limits_of, listen
+from liftbridge.broker.connections.transition import (
+    add_transition_metrics,
+    transition_notices,
+    transition_warnings,
+)
 from liftbridge.broker.datadir.reserve import make_room
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.net.nats.connection import NatsConnection
@@ -33,6 +38,7 @@ from liftbridge.net.nats.embedded import EmbeddedNats
 from liftbridge.net.nats.transport import NatsCredentials, without_secrets
 from liftbridge.net.poller import allow_spinning
 from liftbridge.net.rpc import HealthServicer, RpcServer
+from liftbridge.net.rpc.tls_handshake import Weakness
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -122,16 +128,23 @@ class ConnectionService(BaseServerService):
         self.streams.warns_if_outdated = True
         self.gaps = DeliveryGapTracker()
         self.health = HealthServicer(lambda: not services.unready())
+        weaknesses = {
+            Weakness.PLAINTEXT: config.transition.accept_plaintext,
+            Weakness.NO_CERTIFICATE: config.transition.accept_no_certificate,
+        }
         self.rpc = RpcServer(
             [self.health],
             limits=limits_of(config),
             ssl_context=self._access.server_tls,
+            tolerated=[each for each, is_accepted in weaknesses.items() if is_accepted],
             read_cycle=services.read_cycle,
             starting=True,
         )
 
     async def start(self) -> None:
         """Accept connections on the port, and connect to NATS. Raises ServerStartError."""
+        for warning in transition_warnings(self._config):
+            logger.warning("%s", warning)
         if self._config.busy_polling:
             allow_spinning()
         self.tasks.start_soon(retrying, "monitoring", self._access.certificates.run)
@@ -236,7 +249,11 @@ class ConnectionService(BaseServerService):
             text = f"messages may be missing from at least {more} more partitions"
             yield ServerProblem("nats_gap", text, "see the log of this server")
 
+    def notices(self) -> Iterable[str]:
+        return transition_notices(self._config, self.rpc)
+
     def add_metrics(self, metrics: MetricFamilies) -> None:
+        add_transition_metrics(self._config, metrics)
         connected = metrics.gauge("nats_connected", "1 when a connection to NATS is up.")
         reconnects = metrics.counter("nats_reconnects_total", "Connections to NATS that were lost.")
         text = "Writes to NATS that were dropped because the send buffer was full or closed."

@@ -13,7 +13,6 @@ Tests: tests/system/clustering/test_forwarded_calls.py.
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -21,7 +20,6 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.forwarding.callers import GET_KEY, forwarded_metadata
 from liftbridge.broker.peers import HandshakeError, LinkError, PeerLinkKind, link_limits
@@ -140,15 +138,10 @@ class UpstreamConnectionPool:
         self._data = services.data
         self._cluster = services[ClusterService].cluster
         self._state = services[ClusterService].controller.state
-        self._secret = (services.config.clustering.secret or "").encode()
-        self._tls = services[AccessControlService].peer_tls
+        self._security = self._cluster.peers.security
         self._read_cycle = services.read_cycle
         self._open: dict[str, list[_UpstreamConnection]] = {}
         self._connecting: dict[str, CoalescedCall[None]] = {}
-
-    def use_tls(self, ssl_context: ssl.SSLContext) -> None:
-        """Use a new TLS context for future connections."""
-        self._tls = ssl_context
 
     @asynccontextmanager
     async def call(self, server: str, context: CallContext, encoding: str) -> AsyncIterator[ForwardedCall]:
@@ -222,7 +215,12 @@ class UpstreamConnectionPool:
         endpoint = split_address(address)
         in_flight = ConnectionWindow(INITIAL_WINDOW)
         connection = await LinkConnection.connect(
-            *endpoint, self._tls, self._read_cycle, window=INITIAL_WINDOW, in_flight=in_flight
+            *endpoint,
+            self._security.tls,
+            self._read_cycle,
+            window=INITIAL_WINDOW,
+            in_flight=in_flight,
+            or_plaintext=self._security.or_plaintext,
         )
         self._tasks.start_soon(
             run_contained, "forwarding", partial(self._run, connection), f"server {server}"
@@ -248,7 +246,7 @@ class UpstreamConnectionPool:
     async def _verify(self, server: str, endpoint: tuple[str, int], connection: LinkConnection) -> None:
         await connection.ready()
         call = OutgoingPeerCall(endpoint, connection, PeerLinkKind.CLUSTER)
-        handshake = LinkHandshake(HandshakeChannel(call), PeerLinkKind.CLUSTER, None, self._secret)
+        handshake = LinkHandshake(HandshakeChannel(call), PeerLinkKind.CLUSTER, None, self._security.secrets)
         other = await handshake.connect(server, 0)
         connection.cancel(call.stream)
         if other is None or other.cluster_id != self._data.cluster_id:

@@ -19,7 +19,7 @@ from liftbridge.protocol.grpc_messages import message_frame, split_messages
 
 from . import link_limits
 from .link_connection import LinkConnection, OutgoingStream
-from .model import HandshakeError, LinkError, PeerLinkKind
+from .model import HandshakeError, LinkError, LinkRefusalReason, PeerLinkKind
 
 SERVICE = "liftbridge.Peers"
 
@@ -30,14 +30,14 @@ _MAX_MESSAGE = {
     PeerLinkKind.PUBLISH: link_limits.MAX_PAYLOAD_BYTES,
     PeerLinkKind.CLUSTER: link_limits.MAX_HANDSHAKE_BYTES,
 }
-_REFUSALS = (
-    StatusCode.UNAUTHENTICATED,
-    StatusCode.FAILED_PRECONDITION,
-    StatusCode.ALREADY_EXISTS,
-    StatusCode.INVALID_ARGUMENT,
-    StatusCode.RESOURCE_EXHAUSTED,
-    StatusCode.UNIMPLEMENTED,
-)
+_REFUSALS = {
+    StatusCode.UNAUTHENTICATED: LinkRefusalReason.UNAUTHENTICATED,
+    StatusCode.FAILED_PRECONDITION: LinkRefusalReason.REFUSED,
+    StatusCode.ALREADY_EXISTS: LinkRefusalReason.REFUSED,
+    StatusCode.INVALID_ARGUMENT: LinkRefusalReason.REFUSED,
+    StatusCode.RESOURCE_EXHAUSTED: LinkRefusalReason.REFUSED,
+    StatusCode.UNIMPLEMENTED: LinkRefusalReason.REFUSED,
+}
 
 
 class HandshakeChannel:
@@ -123,7 +123,9 @@ class OutgoingPeerCall(PeerCall):
 
     def _error(self, text: str = _CLOSED) -> LinkError:
         cause = self.stream.error
-        return LinkError(text) if cause is None else LinkError(cause.message, refused=cause.code in _REFUSALS)
+        return (
+            LinkError(text) if cause is None else LinkError(cause.message, refused=_REFUSALS.get(cause.code))
+        )
 
 
 async def dial(
@@ -132,6 +134,8 @@ async def dial(
     purpose: PeerLinkKind,
     work: Callable[[OutgoingPeerCall], Awaitable[None]],
     read_cycle: ReadCycle,
+    *,
+    or_plaintext: bool = False,
 ) -> None:
     """Connect, open a call, and run `work`. The connection is closed afterwards.
 
@@ -142,7 +146,7 @@ async def dial(
     # The leader has a window of its own for a data link (`link_window.py`), which HTTP/2 must not undercut.
     window = link_limits.MAX_WINDOW if purpose is PeerLinkKind.DATA else 4 * link_limits.MIB
     connection = await LinkConnection.connect(
-        *address, tls, read_cycle, window=window, write_buffer=write_buffer
+        *address, tls, read_cycle, window=window, write_buffer=write_buffer, or_plaintext=or_plaintext
     )
     failed: Exception | None = None
     async with trio.open_nursery() as nursery:

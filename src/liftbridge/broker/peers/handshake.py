@@ -6,12 +6,12 @@ secret, and after that the other server does. The connecting server has to prove
 can reach the port therefore never gets a proof that could be used to guess the secret offline. A proof is an
 HMAC of the first two messages, which include both nonces, both identities, the cluster and the kind of the
 link. The two servers' proofs differ, so one cannot be reflected as the other. The secret itself
-is never sent.
+is never sent, and a server that accepts two secrets answers with the one that the other has proven.
 
 With client certificates (mutual TLS) and without a secret, a peer's certificate must name the host of the
 server that the peer claims to be. A valid signature is not enough, because the same CA signs the certificates
-of API clients. With neither a secret nor client certificates, a server with TLS refuses all links, and a
-server without TLS accepts all.
+of API clients. With neither a secret nor client certificates, all links over TLS are refused, and all
+links without it are accepted.
 
 Invariants:
 - Nothing from the other side is used before its proof is verified, except to abort the handshake and, in the
@@ -21,10 +21,10 @@ Invariants:
 
 from __future__ import annotations
 
-import hmac
 import secrets
 import uuid
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -35,6 +35,7 @@ from liftbridge.proto import internal_pb2
 
 from . import link_limits
 from .call_pipe import HandshakeChannel
+from .cluster_secrets import ClusterSecrets
 from .model import HandshakeError, LinkRefusalReason, PeerLinkKind, ServerIdentity
 
 VERSION = 1
@@ -57,7 +58,6 @@ class LinkHandshake:
     Arguments:
         own: the identity of this server. None if it has not joined a cluster, in which case `purpose`
             must be CLUSTER.
-        secret: the cluster secret, or empty.
         revisions: the known revisions of the servers' data directories, or None to exchange none.
     """
 
@@ -66,14 +66,16 @@ class LinkHandshake:
         messages: HandshakeChannel,
         purpose: PeerLinkKind,
         own: ServerIdentity | None,
-        secret: bytes,
+        cluster_secrets: ClusterSecrets,
         revisions: DataDirRevisionStore | None = None,
     ) -> None:
         assert own is not None or purpose is PeerLinkKind.CLUSTER, "this link needs a cluster"
         self._messages = messages
         self._purpose = purpose
         self._own = own
-        self._secret = secret
+        self._secrets = cluster_secrets
+        self.proven_secret = b""
+        """The secret that the other server has proven. Empty if the link has none."""
         self._transcript = b""
         self._revisions = revisions
         self._revision = self._known_revision = 0  # data directory revisions sent by the other server
@@ -89,10 +91,10 @@ class LinkHandshake:
         sent, received, other = await self._exchange_first_messages(expected_id, window)
         self._check_claim(other, expected_id)
         self._bind(sent, received)
-        await self._prove(_CONNECTS)
-        await self._check(_ANSWERS, expected_id)
+        await self._prove(_CONNECTS, self._secrets)
+        settings = await self._check(_ANSWERS, expected_id)
         self._compare(other, self._revision, self._known_revision)
-        return other
+        return other and replace(other, settings=settings)
 
     async def ask_claim(self, expected_id: str) -> ServerIdentity | None:
         """Return the unverified identity that the other server claims, and end the handshake
@@ -174,13 +176,14 @@ class LinkHandshake:
         sent = challenge.SerializeToString()
         await self._messages.send_one(sent)
         self._bind(received, sent)
-        await self._check(_CONNECTS, "the one that connects" if other is None else other.server_id)
+        name = "the connecting server" if other is None else other.server_id
+        settings = await self._check(_CONNECTS, name)
         if self._own is not None and hello.wanted != self._own.server_id:
             raise HandshakeError(
                 LinkRefusalReason.SERVER, f"this is server {self._own.server_id}, not {hello.wanted}"
             )
         self._compare(other, hello.revision, hello.known_revision)
-        return other
+        return other and replace(other, settings=settings)
 
     def _compare(self, other: ServerIdentity | None, revision: int, known: int) -> None:
         """Check that this server's data directory was not restored from an old copy, and record the other
@@ -205,30 +208,33 @@ class LinkHandshake:
 
     async def welcome(self) -> None:
         """Send the last message of the handshake, which opens the link."""
-        await self._prove(_ANSWERS)
+        await self._prove(_ANSWERS, ClusterSecrets(self.proven_secret))
 
     def _bind(self, hello: bytes, challenge: bytes) -> None:
         parts = (self._purpose.value.encode(), hello, challenge)
         self._transcript = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
 
-    def _proof(self, side: bytes) -> bytes:
-        if not self._secret:
-            return b""
-        return hmac.digest(self._secret, _CONTEXT + side + b"\0" + self._transcript, "sha256")
+    def _covered(self, side: bytes) -> bytes:
+        return _CONTEXT + side + b"\0" + self._transcript
 
-    async def _prove(self, side: bytes) -> None:
-        message = internal_pb2.PeerProof(proof=self._proof(side))
-        await self._messages.send_one(message.SerializeToString())
+    async def _prove(self, side: bytes, proven: ClusterSecrets) -> None:
+        message = internal_pb2.PeerProof()
+        if self._own is not None and self._purpose is PeerLinkKind.CONTROL:
+            message.settings.update(self._own.settings)
+        proven.sign(message, lambda _: self._covered(side))
+        await self._messages.send_one(message.SerializeToString(deterministic=True))
 
-    async def _check(self, side: bytes, server_id: str) -> None:
+    async def _check(self, side: bytes, server_id: str) -> Mapping[str, str]:
+        """Verify the proof of the other server, and return the settings that come with it."""
         message = _read(internal_pb2.PeerProof, await self._messages.receive_one())
-        if not hmac.compare_digest(message.proof, self._proof(side)):
-            if not self._secret:
-                has = "a secret of the cluster and this server has none"
-            else:
-                has = "another secret" if message.proof else "no secret of the cluster"
-            text = f"{server_id} has {has}: give all servers the same clustering.secret"
-            raise HandshakeError(LinkRefusalReason.SECRET, text)
+        proven = self._secrets.verify(message, lambda _: self._covered(side))
+        if proven is None:
+            own_id = "a starting server" if self._own is None else self._own.server_id
+            if self._revisions is not None:
+                own_id = self._revisions.server_id
+            raise HandshakeError(LinkRefusalReason.SECRET, self._secrets.mismatch(own_id, server_id, message))
+        self.proven_secret = proven
+        return dict(message.settings)
 
 
 def check_identity(own: ServerIdentity, other: ServerIdentity) -> None:

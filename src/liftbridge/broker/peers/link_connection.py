@@ -11,7 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import NoReturn, TypeVar
@@ -141,30 +141,23 @@ class LinkConnection(Http2Endpoint):
         window: int,
         write_buffer: int = _LIMITS.write_buffer,
         in_flight: ConnectionWindow | None = None,
+        or_plaintext: bool = False,
     ) -> LinkConnection:
         """Connect to a server. Each call begins with the receive window `window`.
 
         `in_flight` limits what the server sends for all calls. A link, which limits that itself, has none.
+        With `or_plaintext`, a server that does not offer TLS gets a connection without it.
 
         Raises LinkError and HandshakeError.
         """
-        address = address_text((host, port))
-        failed = f"cannot connect to {address}"
         try:
-            with trio.fail_after(link_limits.CONNECT_SECONDS), ExitStack() as on_failure:
-                transport = await SocketConnection.connect(host, port, read_cycle)
-                on_failure.callback(transport.close)
-                if tls is not None:
-                    session = await transport.start_tls(tls, host)
-                    if session.selected_alpn_protocol() not in ("h2", None):
-                        raise _tls_error(f"{failed}: it does not offer HTTP/2 over TLS")
-                on_failure.pop_all()
-        except trio.TooSlowError:
-            raise LinkError(f"{failed}: no answer in {link_limits.CONNECT_SECONDS:g} s") from None
-        except (OSError, ValueError) as error:  # ValueError: an invalid host name
-            failure = _tls_error if socket_errors.is_tls(error) else LinkError
-            raise failure(f"{failed}: {socket_errors.words(error)}") from error
-        return cls(transport, address, window, write_buffer, in_flight)
+            transport = await _open_transport(host, port, tls, read_cycle)
+        except HandshakeError as error:
+            # A certificate that is refused stays an error, so that it shows before the transition ends.
+            if not (or_plaintext and error.reason is LinkRefusalReason.PLAINTEXT):
+                raise
+            transport = await _open_transport(host, port, None, read_cycle)
+        return cls(transport, address_text((host, port)), window, write_buffer, in_flight)
 
     async def run(self) -> None:
         """Read until the connection ends, and close the socket then or on cancellation."""
@@ -181,8 +174,8 @@ class LinkConnection(Http2Endpoint):
                 await self._transport.read(self._on_received)
         except OSError as error:
             # With TLS 1.3, a refusal of this server's certificate arrives only after the handshake.
-            is_tls = socket_errors.is_tls(error) and not self._peer.have_arrived
-            self.close(socket_errors.words(error), is_tls=is_tls)
+            is_refusal = _is_tls_refusal(error) and not self._peer.have_arrived
+            self.close(socket_errors.words(error), _tls_error if is_refusal else LinkError)
         except (Http2ConnectionFailure, Http2StreamFailure) as failure:
             self.close(f"the server has violated HTTP/2: {failure}")
         finally:
@@ -195,11 +188,10 @@ class LinkConnection(Http2Endpoint):
         if self.error is not None:
             raise self.error
 
-    def close(self, reason: str, *, is_tls: bool = False) -> None:
+    def close(self, reason: str, error: Callable[[str], LinkError | HandshakeError] = LinkError) -> None:
         """End the connection, and its calls with UNAVAILABLE. No effect after its end."""
         if self.error is None:
-            text = f"the connection to {self.address} is closed: {reason}"
-            self.error = _tls_error(text) if is_tls else LinkError(text)
+            self.error = error(f"the connection to {self.address} is closed: {reason}")
             for stream in list(self._streams.values()):
                 self._end_call(stream, UnavailableError.of(Reason.UNAVAILABLE, str(self.error)))
             self._handshake_ended.set()
@@ -290,7 +282,7 @@ class LinkConnection(Http2Endpoint):
 
     def _check_protocol(self, start: bytes) -> None:
         if socket_errors.is_alert(start):
-            self.close(socket_errors.ONLY_TLS, is_tls=True)
+            self.close("the server there requires TLS, and this one does not use it", plaintext_error)
         elif other := socket_errors.other_protocol(start):
             self.close(other)
 
@@ -362,12 +354,51 @@ class LinkConnection(Http2Endpoint):
             self._end_call(stream, UnavailableError.of(Reason.UNAVAILABLE, text))
 
 
+async def _open_transport(
+    host: str, port: int, tls: ssl.SSLContext | None, read_cycle: ReadCycle
+) -> SocketConnection:
+    """Connect, and perform the TLS handshake if there is a context. Raises LinkError and HandshakeError."""
+    failed = f"cannot connect to {address_text((host, port))}"
+    try:
+        with trio.fail_after(link_limits.CONNECT_SECONDS), ExitStack() as on_failure:
+            transport = await SocketConnection.connect(host, port, read_cycle)
+            on_failure.callback(transport.close)
+            if tls is not None:
+                session = await transport.start_tls(tls, host)
+                if session.selected_alpn_protocol() not in ("h2", None):
+                    raise _tls_error(f"{failed}: it does not offer HTTP/2 over TLS")
+            on_failure.pop_all()
+    except trio.TooSlowError:
+        raise LinkError(f"{failed}: no answer in {link_limits.CONNECT_SECONDS:g} s") from None
+    except (OSError, ValueError) as error:  # ValueError: an invalid host name
+        if socket_errors.is_plaintext(error):
+            text = f"{failed}: the server there does not use TLS, and this one requires it"
+            raise plaintext_error(text) from error
+        failure = _tls_error if _is_tls_refusal(error) else LinkError
+        raise failure(f"{failed}: {socket_errors.words(error)}") from error
+    return transport
+
+
+def _is_tls_refusal(error: Exception) -> bool:
+    """Return whether TLS has rejected a connection. One that merely ends has lost its server."""
+    return socket_errors.is_tls(error) and not isinstance(error, (ssl.SSLEOFError, ssl.SSLZeroReturnError))
+
+
 def _literals(headers: Mapping[str, str]) -> bytes:
     return b"".join(http2.literal(name, value) for name, value in headers.items())
 
 
 def _too_long(length: int) -> NoReturn:
     raise Http2ConnectionFailure(Http2ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length} bytes")
+
+
+def plaintext_error(text: str) -> HandshakeError:
+    """Return the error for two servers of which only one uses TLS."""
+    remedy = (
+        "set tls.cert and tls.key on all servers or on none. To change that by rolling restarts, set "
+        "transition.accept.plaintext on those that have them"
+    )
+    return HandshakeError(LinkRefusalReason.PLAINTEXT, f"{text}; {remedy}")
 
 
 def _tls_error(text: str) -> HandshakeError:

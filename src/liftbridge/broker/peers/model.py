@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
@@ -19,6 +19,7 @@ class ServerIdentity:
         led: whether the server currently knows a controller.
         feature_level: the level in effect according to its metadata. None for a release before 0.9.0.
         link_level: the `LEVEL` that it has announced in a handshake (`handshake.py`).
+        settings: its values of the settings that servers should share. Empty for a release before 0.9.0.
     """
 
     server_id: str
@@ -28,6 +29,7 @@ class ServerIdentity:
     led: bool = field(default=False, compare=False)
     feature_level: int | None = field(default=None, compare=False)
     link_level: int = field(default=0, compare=False)
+    settings: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     @property
     def interleaves_bulk(self) -> bool:
@@ -67,6 +69,7 @@ class LinkRefusalReason(Enum):
     VERSION = "it has another version of the protocol"
     SECRET = "it does not know the cluster secret"  # noqa: S105 # not a password
     CERTIFICATE = "its certificate is not that of a server of the cluster"
+    PLAINTEXT = "only one of the two servers uses TLS"
     NO_CLUSTER = "it belongs to no cluster yet"
     CLUSTER = "it belongs to another cluster"
     SERVER = "it expected another server"
@@ -74,6 +77,7 @@ class LinkRefusalReason(Enum):
     DUPLICATE = "another process with the same identity has a link"
     TOO_MANY = "there are too many links"
     REFUSED = "it refuses this server"
+    UNAUTHENTICATED = "it refuses the secret or the certificate of this server"
     OLD_COPY = "this server has an older copy of its data directory"
 
 
@@ -84,11 +88,22 @@ class HandshakeError(Exception):
         super().__init__(text)
         self.reason = reason
 
+    @property
+    def is_mismatch(self) -> bool:
+        """Whether the security settings of the two servers do not fit together."""
+        reasons = LinkRefusalReason
+        return self.reason in (
+            reasons.SECRET,
+            reasons.CERTIFICATE,
+            reasons.PLAINTEXT,
+            reasons.UNAUTHENTICATED,
+        )
+
 
 class LinkError(Exception):
-    """A link between servers is broken. `refused` means that the other server closed it with an
+    """A link between servers is broken. `refused` is set if the other server has closed it with an
     error status."""
 
-    def __init__(self, text: str, *, refused: bool = False) -> None:
+    def __init__(self, text: str, *, refused: LinkRefusalReason | None = None) -> None:
         super().__init__(text)
         self.refused = refused

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import logging
 import random
-import ssl
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -22,6 +21,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from liftbridge.broker.config.shared_settings import differences
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import UnreachableError
@@ -34,13 +34,15 @@ from liftbridge.util.backoff import ExponentialBackoff
 
 from . import link_limits
 from .call_pipe import SERVICE, HandshakeChannel, OutgoingPeerCall, PeerCall, dial
+from .cluster_secrets import ClusterSecrets
 from .control import PeerControlLink, RequestHandler
 from .data import LinkToFollower, LinkToLeader
 from .handshake import LinkHandshake, check_certificate, check_identity
 from .link import PeerLink
+from .link_security import LinkSecurity
 from .model import AddressBook, HandshakeError, LinkError, LinkRefusalReason, PeerLinkKind, ServerIdentity
 from .publish_link import PublishLink
-from .reachability import ReachabilityCheck
+from .reachability import DialFailure, ReachabilityCheck
 from .registry import PeerLinkRegistry
 
 logger = logging.getLogger("liftbridge.peers")
@@ -67,9 +69,6 @@ class PeerLinkManager:
     Arguments:
         own: returns the identity of this server, or None while it has no cluster. Without an identity, the
             server can only exchange cluster ids.
-        secret: the cluster secret, or empty.
-        ssl_context: for outgoing connections, or None for plaintext. If `secret` is empty, it must verify
-            certificates and hosts.
         whereabouts: finds the addresses of other servers.
         deliver: processes Raft messages for this server.
         answer: handles a request, given its name and its payload. It raises
@@ -89,8 +88,7 @@ class PeerLinkManager:
         self,
         own: Callable[[], ServerIdentity | None],
         *,
-        secret: bytes,
-        ssl_context: ssl.SSLContext | None,
+        security: LinkSecurity,
         whereabouts: AddressBook,
         deliver: Callable[[RaftMessageBase], None],
         answer: RequestHandler,
@@ -101,7 +99,7 @@ class PeerLinkManager:
         self.dropped = 0
         self.refusals: Counter[LinkRefusalReason] = Counter()
         self._own = own
-        self._secret = secret
+        self.security = security
         self._address_book = whereabouts
         self._deliver = deliver
         self._answer = answer
@@ -116,9 +114,6 @@ class PeerLinkManager:
         self._demand = trio.Event()
         self._dialing: set[str] = set()
         self._logged: dict[tuple[str, str], float] = {}  # when each failure last occurred
-        self._tls = ssl_context
-        if ssl_context is not None:
-            self.use_tls(ssl_context)
 
     @property
     def service(self) -> RawGrpcService:
@@ -140,18 +135,9 @@ class PeerLinkManager:
         return None if link is None else link.other
 
     @property
-    def unreachable(self) -> Mapping[str, str]:
-        """The ids of the servers that are unreachable at their advertised addresses, with the reasons."""
+    def unreachable(self) -> Mapping[str, DialFailure]:
+        """The ids of the servers that are unreachable at their advertised addresses, with the errors."""
         return self._reach.failures
-
-    def use_tls(self, ssl_context: ssl.SSLContext) -> None:
-        """Use another context for new connections."""
-        assert self._tls is not None, "links do not change from plaintext to TLS"
-        assert self._secret or (
-            ssl_context.verify_mode is ssl.CERT_REQUIRED and ssl_context.check_hostname
-        ), "without a secret certificates are all that authenticates a server"
-        ssl_context.set_alpn_protocols(["h2"])
-        self._tls = ssl_context
 
     # Control links
 
@@ -269,11 +255,17 @@ class PeerLinkManager:
         """Return a server's cluster like `cluster_of`, or a description of the failure and the
         addresses tried."""
         addresses = self._address_book.by_server(server_id)
-        identity, reason = await self._ask_identity(server_id, addresses)
+        identity, failure = await self._ask_identity(server_id, addresses)
         if identity is not None:
             return identity.cluster_id
         tried = ", ".join(f"{host}:{port}" for host, port in addresses)
-        return f"{server_id} does not answer at {tried} ({reason or 'it belongs to no cluster yet'})"
+        if isinstance(failure, HandshakeError) and failure.is_mismatch:
+            return f"{server_id} refuses a link: {failure}"
+        return (
+            f"{server_id} does not answer at {tried} ({failure or 'it belongs to no cluster yet'}). Servers "
+            "need direct connections: check the network, or set clustering.host and clustering.port there to "
+            "an address that this server reaches"
+        )
 
     async def identity_at(
         self, server_id: str, addresses: Sequence[tuple[str, int]]
@@ -290,21 +282,23 @@ class PeerLinkManager:
         identities: list[ServerIdentity] = []
 
         async def ask(server_id: str, pipe: OutgoingPeerCall) -> None:
-            handshake = LinkHandshake(HandshakeChannel(pipe), PeerLinkKind.CLUSTER, self._own(), b"")
+            handshake = LinkHandshake(
+                HandshakeChannel(pipe), PeerLinkKind.CLUSTER, self._own(), ClusterSecrets()
+            )
             with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
                 identities.append(_member(await handshake.ask_claim(server_id)))
 
         await self._dial(server_id, addresses, ask, PeerLinkKind.CLUSTER)
         return identities[0].cluster_id if identities else None
 
-    async def _try_to_reach(self, server_id: str) -> str:
-        """Connect to a server at its advertised addresses. Return the reason for a failure, or ""."""
+    async def _try_to_reach(self, server_id: str) -> DialFailure | None:
+        """Connect to a server at its advertised addresses, and return the error if that fails."""
         return (await self._ask_identity(server_id, self._address_book.advertised(server_id)))[1]
 
     async def _ask_identity(
         self, server_id: str, addresses: Sequence[tuple[str, int]]
-    ) -> tuple[ServerIdentity | None, str]:
-        """Return a server's identity like `identity_at`, and the reason if it could not be reached."""
+    ) -> tuple[ServerIdentity | None, DialFailure | None]:
+        """Return a server's identity like `identity_at`, and the error if it could not be reached."""
         identities: list[ServerIdentity] = []
         answers = 0
 
@@ -314,8 +308,8 @@ class PeerLinkManager:
             answers += 1
             identities.append(_member(other))
 
-        reason = await self._dial(server_id, addresses, ask, PeerLinkKind.CLUSTER)
-        return identities[0] if identities else None, "" if answers else reason
+        failure = await self._dial(server_id, addresses, ask, PeerLinkKind.CLUSTER)
+        return identities[0] if identities else None, None if answers else failure
 
     # Data and publish links
 
@@ -370,28 +364,36 @@ class PeerLinkManager:
         addresses: Sequence[tuple[str, int]],
         work: Callable[[str, OutgoingPeerCall], Awaitable[None]],
         purpose: PeerLinkKind = PeerLinkKind.CONTROL,
-    ) -> str:
+    ) -> DialFailure | None:
         """Try a server's addresses until one accepts a link, and run `work` on it.
 
-        Returns "" on success, and otherwise the error for the first address, which is the most
+        Returns None on success, and otherwise the error for the first address, which is the most
         likely to be right.
         """
-        reasons = []
+        failures: list[DialFailure] = []
+        security = self.security
         for address in addresses:
             try:
-                await dial(address, self._tls, purpose, partial(work, server_id), self.read_cycle)
+                await dial(
+                    address,
+                    security.tls,
+                    purpose,
+                    partial(work, server_id),
+                    self.read_cycle,
+                    or_plaintext=security.or_plaintext,
+                )
             except LinkError as error:  # noqa: PERF203
                 logger.debug("no link to server %s at %s:%d: %s", server_id, *address, error)
-                reasons.append(str(error) or type(error).__name__)
+                failures.append(error)
             except HandshakeError as error:
                 if len(addresses) == 1 or error.reason not in _WRONG_SERVER:
                     self._record_failure(server_id, error)
                 else:
                     logger.debug("server %s is not at %s:%d: %s", server_id, *address, error)
-                reasons.append(str(error))
+                failures.append(error)
             else:
-                return ""
-        return reasons[0] if reasons else "its address is not known"
+                return None
+        return failures[0] if failures else LinkError("its address is not known")
 
     async def _shake_hands(
         self, own: ServerIdentity, server_id: str, pipe: OutgoingPeerCall, purpose: PeerLinkKind
@@ -411,8 +413,8 @@ class PeerLinkManager:
                 handshake = self._handshake(messages, purpose, own)
                 other = await handshake.connect(server_id, link_limits.CREDIT)
             except LinkError as error:
-                if error.refused:
-                    raise HandshakeError(LinkRefusalReason.REFUSED, str(error)) from error
+                if error.refused is not None:
+                    raise HandshakeError(error.refused, str(error)) from error
                 raise
             return messages, other
         raise LinkError(f"server {server_id} does not answer the handshake")
@@ -420,7 +422,7 @@ class PeerLinkManager:
     def _handshake(
         self, messages: HandshakeChannel, purpose: PeerLinkKind, own: ServerIdentity | None
     ) -> LinkHandshake:
-        return LinkHandshake(messages, purpose, own, self._secret, self._revisions)
+        return LinkHandshake(messages, purpose, own, self.security.secrets, self._revisions)
 
     # Incoming connections
 
@@ -476,7 +478,7 @@ class PeerLinkManager:
                 return None
             assert own is not None, purpose
             assert other is not None, purpose
-            self._check(own, other, call)
+            self._check(own, other, call, has_secret=bool(handshake.proven_secret))
             link: PeerLink
             if purpose is PeerLinkKind.DATA:
                 if not link_limits.MIN_CREDIT <= handshake.window <= link_limits.MAX_CREDIT:
@@ -496,9 +498,11 @@ class PeerLinkManager:
             LinkRefusalReason.MALFORMED, f"no handshake within {link_limits.HANDSHAKE_SECONDS:g} seconds"
         )
 
-    def _check(self, own: ServerIdentity, other: ServerIdentity, call: RawGrpcCall) -> None:
+    def _check(
+        self, own: ServerIdentity, other: ServerIdentity, call: RawGrpcCall, *, has_secret: bool
+    ) -> None:
         """Check whether an authenticated server may have a link. Raises HandshakeError."""
-        if self._tls is not None and not self._secret:
+        if call.uses_tls and not has_secret:
             addresses = self._address_book.by_server(other.server_id)
             check_certificate(call.context.peer_certificate, addresses, other.server_id)
         check_identity(own, other)
@@ -512,6 +516,10 @@ class PeerLinkManager:
         self._links.add(link, answered=answered)
         kind = link.kind.value.lower()
         logger.info("%s link with server %s", kind, link.other.server_id)
+        if (own := self._own()) is not None and own.settings and link.other.settings:
+            for text in differences({each.server_id: each.settings for each in (own, link.other)}):
+                if self._is_new(link.other.server_id, text):
+                    logger.warning("%s", text)
         try:
             await link.run(self._timeouts.link_silence, work)
         finally:
@@ -521,17 +529,23 @@ class PeerLinkManager:
     def _record_failure(self, who: str, error: HandshakeError) -> None:
         """Count a failed handshake, and log it unless the same failure has occurred recently."""
         self.refusals[error.reason] += 1
-        now = trio.current_time()
         # Identify a failure by its error text too, because several servers may share an address. For
         # TOO_MANY, use the reason instead, since that text contains changing numbers.
-        key = who, error.reason.value if error.reason is LinkRefusalReason.TOO_MANY else str(error)
-        self._logged = {key: at for key, at in self._logged.items() if at + _FAILURE_LOG_INTERVAL > now}
-        if key not in self._logged:
-            if len(self._logged) >= link_limits.MAX_LOGGED:
-                return
+        if self._is_new(
+            who, error.reason.value if error.reason is LinkRefusalReason.TOO_MANY else str(error)
+        ):
             quiet = error.reason is LinkRefusalReason.NO_CLUSTER
             logger.log(logging.INFO if quiet else logging.WARNING, "no link with %s: %s", who, error)
-        self._logged[key] = now
+
+    def _is_new(self, who: str, problem: str) -> bool:
+        """Record a problem, and return whether to log it."""
+        now = trio.current_time()
+        self._logged = {key: at for key, at in self._logged.items() if at + _FAILURE_LOG_INTERVAL > now}
+        is_new = (who, problem) not in self._logged
+        if is_new and len(self._logged) >= link_limits.MAX_LOGGED:
+            return False
+        self._logged[who, problem] = now
+        return is_new
 
 
 def _member(other: ServerIdentity | None) -> ServerIdentity:

@@ -3,7 +3,8 @@
 A wrong advertised address does not disturb the cluster: the misconfigured server can open its control links
 itself, and other servers also try its other addresses. The mistake would therefore go unnoticed until clients
 are directed to that server. To detect this early, each server periodically connects to the advertised
-addresses of servers to which it has no outgoing link.
+addresses of servers to which it has no outgoing link. The same check finds the servers whose security
+settings do not fit those of this one.
 
 Tests: tests/cli/clusters/test_cli_health.py.
 """
@@ -15,24 +16,25 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from . import link_limits
-from .model import AddressBook
+from .model import AddressBook, HandshakeError, LinkError
 from .registry import PeerLinkRegistry
 
-ConnectAttempt = Callable[[str], Awaitable[str]]
+DialFailure = LinkError | HandshakeError
+ConnectAttempt = Callable[[str], Awaitable[DialFailure | None]]
 
 
 class ReachabilityCheck:
     """A task (`run`) that periodically tests the advertised addresses of the other servers.
 
     Arguments:
-        connect: connects to a server. Returns the reason of a failure, or "".
+        connect: connects to a server. Returns the error if that fails.
 
     Attributes:
-        failures: the unreachable servers with the reasons.
+        failures: the unreachable servers with the errors.
     """
 
     def __init__(self, address_book: AddressBook, links: PeerLinkRegistry, connect: ConnectAttempt) -> None:
-        self.failures: dict[str, str] = {}
+        self.failures: dict[str, DialFailure] = {}
         self._address_book = address_book
         self._links = links
         self._connect = connect
@@ -62,7 +64,7 @@ class ReachabilityCheck:
 
     async def _try(self, server_id: str) -> None:
         self._tried[server_id] = trio.current_time()
-        if reason := await self._connect(server_id):
-            self.failures[server_id] = reason
+        if (failure := await self._connect(server_id)) is not None:
+            self.failures[server_id] = failure
         else:
             self.failures.pop(server_id, None)

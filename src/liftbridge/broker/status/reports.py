@@ -20,6 +20,7 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.bootstrap import is_in_use, missing_peers
 from liftbridge.broker.cluster.live_servers import ask_members
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.groups.stuck import StuckGroupDetector
 from liftbridge.broker.partition_health import PartitionProblemCause
@@ -70,6 +71,8 @@ class HealthReportCollector:
             disk=self._services[StorageService].space.describe(),
         )
         health.notices.extend(self._readiness.zero_subject_warnings(self._state.streams.values()))
+        health.notices.extend(self._services[ConnectionService].notices())
+        health.notices.extend(self._cluster.notices())
         health.notices.extend(self._standbys.notices())
         health.quotas.extend(self._services[QuotaService].reached())
         health.stuck_groups.extend(self._stuck_groups.describe())

@@ -36,13 +36,17 @@ def is_tls(error: BaseException | None) -> bool:
     return error is not None and (isinstance(error, ssl.SSLError) or is_tls(error.__cause__))
 
 
+def is_plaintext(error: BaseException) -> bool:
+    """Return whether a TLS handshake has failed because the other end responded without TLS."""
+    return isinstance(error, ssl.SSLError) and error.reason == "WRONG_VERSION_NUMBER"
+
+
 def connect_error(text: str, cause: BaseException) -> UnavailableError:
     """Return the error for a connection that could not be established because of a socket error."""
     link: BaseException | None = cause
     while link is not None:
         if isinstance(link, ssl.SSLError):
-            is_plaintext = link.reason == "WRONG_VERSION_NUMBER"
-            return TlsError.of(Reason.TLS_NOT_OFFERED if is_plaintext else Reason.UNAVAILABLE, text)
+            return TlsError.of(Reason.TLS_NOT_OFFERED if is_plaintext(link) else Reason.UNAVAILABLE, text)
         if isinstance(link, socket.gaierror):
             return UnavailableError.of(Reason.HOST_NOT_FOUND, text)
         link = link.__cause__

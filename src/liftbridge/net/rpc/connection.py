@@ -49,6 +49,7 @@ from .limits import Http2FloodDetector, RpcLimits
 from .send_queue import SendQueue
 from .stream import Http2ServerStream
 from .timeouts import ConnectionTimeouts, TimeoutKind
+from .tls_handshake import TLS_HANDSHAKE_RECORD
 
 logger = logging.getLogger("liftbridge.rpc")
 
@@ -282,9 +283,9 @@ class GrpcServerConnection(Http2Endpoint):
             start = data[: len(self._preface)]
             data = data[len(self._preface) :]
             if not self._preface.startswith(start):
-                raise Http2ConnectionFailure(
-                    Http2ErrorCode.PROTOCOL_ERROR, "the client does not speak HTTP/2"
-                )
+                is_tls = self._transport.session is None and start[:1] == TLS_HANDSHAKE_RECORD
+                text = "uses TLS, but this server has no tls.cert" if is_tls else "does not speak HTTP/2"
+                raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, f"the client {text}")
             self._preface = self._preface[len(start) :]
         try:
             for kind, flags, stream_id, payload in self._frames.frames(data):
@@ -565,6 +566,10 @@ class GrpcServerConnection(Http2Endpoint):
         return CallContext(
             head.path, self.peer, deadline, head.metadata, self._peer_certificate, head.authority
         )
+
+    @property
+    def uses_tls(self) -> bool:
+        return self._transport.session is not None
 
     def _open(self, stream_id: int, head: headers.ParsedRequestHeaders, *, last: bool) -> None:
         """Start the handler of a new call, or reject the call immediately."""

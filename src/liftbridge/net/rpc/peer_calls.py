@@ -26,6 +26,10 @@ class RawGrpcCall:
         self.stream = stream
         self.context = context
 
+    @property
+    def uses_tls(self) -> bool:
+        return self.stream.connection.uses_tls
+
     def uncount(self) -> None:
         """Exempt the connection from the limits for clients, once the caller is authenticated as a server."""
         self.stream.connection.uncount()

@@ -13,7 +13,8 @@ import math
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -27,7 +28,7 @@ from .call import Guard, RpcMethodTable
 from .connection import GrpcServerConnection, log_broken
 from .deadlines import DeadlineScheduler
 from .limits import RpcLimits
-from .tls_handshake import TlsRefusedError, accept_tls
+from .tls_handshake import TlsRefusedError, Weakness, accept_tls, begins_tls
 
 logger = logging.getLogger("liftbridge.rpc")
 
@@ -49,6 +50,8 @@ class RpcServer:
     Args:
         services: purerpc servicers, and `RawGrpcService`s.
         ssl_context: for TLS; the server offers "h2" to ALPN on it. None for plaintext.
+        tolerated: what connections may lack although `ssl_context` offers it. That context itself must make
+            certificates optional.
         guard: checks every call before its handler runs, and may refuse it.
         read_cycle: pass this to share read cycles with other connections.
         starting: whether more services will be added with `add`. Until then, calls to unknown methods fail
@@ -57,6 +60,7 @@ class RpcServer:
     Attributes:
         connections: how many clients are connected, including those in their TLS handshake.
         refused, tls_refused: how many connections were refused because of a limit, or a failed TLS handshake.
+        weak_connections: the number of open connections with each tolerated weakness, by host.
 
     Raises ValueError if two services have one name.
     """
@@ -67,6 +71,7 @@ class RpcServer:
         *,
         limits: "RpcLimits | None" = None,
         ssl_context: "ssl.SSLContext | None" = None,
+        tolerated: Collection[Weakness] = (),
         guard: "Guard | None" = None,
         read_cycle: "ReadCycle | None" = None,
         starting: bool = False,
@@ -77,6 +82,8 @@ class RpcServer:
         self.ssl_context = ssl_context
         if ssl_context is not None:
             ssl_context.set_alpn_protocols(["h2"])
+        self._tolerated = tolerated
+        self.weak_connections: dict[Weakness, Counter[str]] = {each: Counter() for each in Weakness}
         self._connections: dict[GrpcServerConnection, None] = {}  # ordered, so a shutdown is repeatable
         self.connections = 0
         self._of_address: Counter[str] = Counter()
@@ -87,7 +94,7 @@ class RpcServer:
         self.refused = 0
         self._refusals = _LogFilter(_REFUSAL_LOG_INTERVAL)
         self.tls_refused = 0
-        self._tls_refusals = _LogFilter(_TLS_FAILURE_LOG_INTERVAL)
+        self._tls_problems = _LogFilter(_TLS_FAILURE_LOG_INTERVAL)
         self._accept_scope = trio.CancelScope()
         self._connections_scope = trio.CancelScope()
         self._shutting_down = False
@@ -238,11 +245,12 @@ class RpcServer:
         if self.ssl_context is not None:
             with trio.move_on_after(self._limits.handshake_timeout) as scope:
                 try:
-                    await accept_tls(transport, self.ssl_context)
+                    if Weakness.PLAINTEXT not in self._tolerated or await begins_tls(transport):
+                        await accept_tls(transport, self.ssl_context)
                 except TlsRefusedError as error:
                     self.tls_refused += 1
                     address = client_address(peer)
-                    if self._tls_refusals.is_new(f"{address} {error}"):
+                    if self._tls_problems.is_new(f"{address} {error}"):
                         logger.warning("no TLS with %s: %s", address, error)
                     return
             if scope.cancelled_caught:
@@ -262,10 +270,30 @@ class RpcServer:
             return
         self._connections[connection] = None
         try:
-            await connection.serve()
+            with self._counting_weakness(transport, peer):
+                await connection.serve()
         finally:
             connection.release()
             del self._connections[connection]
+
+    @contextmanager
+    def _counting_weakness(self, transport: SocketConnection, peer: str) -> Iterator[None]:
+        """Count a connection that is only tolerated. The log also reveals programs that connect rarely."""
+        weakness = Weakness.PLAINTEXT if transport.session is None else Weakness.NO_CERTIFICATE
+        if weakness not in self._tolerated or (transport.session and transport.session.getpeercert()):
+            yield
+            return
+        host = peer.partition(":")[2].rpartition(":")[0]
+        if self._tls_problems.is_new(f"{host} {weakness.name}"):
+            logger.warning("%s connects without %s, which only the transition allows", host, weakness.value)
+        hosts = self.weak_connections[weakness]
+        hosts[host] += 1
+        try:
+            yield
+        finally:
+            hosts[host] -= 1
+            if not hosts[host]:
+                del hosts[host]
 
 
 class _LogFilter:

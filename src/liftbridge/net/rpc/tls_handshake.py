@@ -3,18 +3,37 @@
 Tests: tests/cli/access/test_cli_connection.py.
 """
 
+import socket
 import ssl
 import time
+from enum import Enum
 
 from liftbridge.net.sockets import SocketConnection
 
 # A fatal protocol_version alert for clients that do not speak TLS, to which OpenSSL sends no alert.
 _ALERT = b"\x15\x03\x01\x00\x02\x02\x46"
 _HUNG_UP = "it hangs up during the handshake, as clients do that do not trust the certificate of this server"
+# The first byte of a TLS connection. HTTP/2 without TLS begins with the letter P.
+TLS_HANDSHAKE_RECORD = b"\x16"
+
+
+class Weakness(Enum):
+    """What a connection lacks that a server may tolerate while its clients change their settings."""
+
+    PLAINTEXT = "TLS"
+    NO_CERTIFICATE = "a certificate"
 
 
 class TlsRefusedError(Exception):
     """The TLS handshake was rejected by the server or by the client."""
+
+
+async def begins_tls(connection: SocketConnection) -> bool:
+    """Wait for the first byte of a new connection, and leave it unread. Raises as `accept_tls` does."""
+    first = await connection.socket.recv(1, socket.MSG_PEEK)
+    if not first:
+        raise ConnectionResetError("the peer has closed the connection before it sent anything")
+    return first == TLS_HANDSHAKE_RECORD
 
 
 async def accept_tls(connection: SocketConnection, context: ssl.SSLContext) -> None:

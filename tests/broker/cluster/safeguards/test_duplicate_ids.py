@@ -13,6 +13,7 @@ from waiting import TIMEOUT, until_async
 
 from liftbridge.broker.cluster.safeguards import duplicate_ids as module
 from liftbridge.broker.cluster.safeguards.duplicate_ids import DuplicateIdDetector, DuplicateIdError
+from liftbridge.broker.peers import ClusterSecrets
 from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
 from liftbridge.net.nats.connection import NatsConnection
@@ -45,7 +46,9 @@ class Runs:
 
         address = ("127.0.0.1", incarnation.int)
         connection = await self.connection()
-        return DuplicateIdDetector(connection, "test", "one", incarnation, address, secret, who_is)
+        return DuplicateIdDetector(
+            connection, "test", "one", incarnation, address, ClusterSecrets(secret), who_is
+        )
 
     async def run(self, run: DuplicateIdDetector) -> None:
         """Watch for other servers. When this ends, `ended` has the reason, and requests get no answer."""

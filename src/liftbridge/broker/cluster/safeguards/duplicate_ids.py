@@ -22,7 +22,6 @@ Invariant: a running server never stops because another one starts.
 
 from __future__ import annotations
 
-import hmac
 import logging
 import math
 import time
@@ -34,6 +33,7 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.metadata.initial_journal import BootstrapError
+from liftbridge.broker.peers import ClusterSecrets
 from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.net.nats.subscriber import NatsPermissionError
@@ -65,7 +65,6 @@ class DuplicateIdDetector:
     Arguments:
         server_id, incarnation, address: the id of this server, its process, and its address for other
             servers.
-        secret: the cluster secret, or empty.
         who_is: verifies a duplicate by connecting to it.
         is_recovered: returns whether this server's cluster may have former members.
     """
@@ -77,7 +76,7 @@ class DuplicateIdDetector:
         server_id: str,
         incarnation: uuid.UUID,
         address: tuple[str, int],
-        secret: bytes,
+        secrets: ClusterSecrets,
         who_is: WhoIs,
         is_recovered: Callable[[], bool] = lambda: False,
     ) -> None:
@@ -85,7 +84,7 @@ class DuplicateIdDetector:
         self._server_id = server_id
         self._incarnation = incarnation.bytes
         self._address = address
-        self._secret = secret
+        self._secrets = secrets
         self._who_is = who_is
         self._is_recovered = is_recovered
         self._began = trio.current_time()
@@ -143,7 +142,7 @@ class DuplicateIdDetector:
             other = self._other
             self._other = None
             if other is not None:
-                if (self._secret and not self._is_recovered()) or await self._is_there(other):
+                if (self._secrets.are_required and not self._is_recovered()) or await self._is_there(other):
                     raise self._error(other)
                 self._warn(
                     "%s. It does not answer there, so the duplicate is unconfirmed and both keep running",
@@ -241,21 +240,14 @@ class DuplicateIdDetector:
             since_ns=self._since,
             older=older,
         )
-        if self._secret:
-            message.proof = self._proof(message)
+        self._secrets.sign(message, self._covered)
         return message.SerializeToString()
 
-    def _proof(self, message: internal_pb2.ServerRun) -> bytes:
-        signed = self._subject.encode() + b"\0" + message.SerializeToString(deterministic=True)
-        return hmac.digest(self._secret, _CONTEXT + signed, "sha256")
+    def _covered(self, message: internal_pb2.ServerRun) -> bytes:
+        return _CONTEXT + self._subject.encode() + b"\0" + message.SerializeToString(deterministic=True)
 
     def _is_proven(self, message: internal_pb2.ServerRun) -> bool:
-        if not self._secret:
-            return True
-        signed = internal_pb2.ServerRun()
-        signed.CopyFrom(message)
-        signed.ClearField("proof")
-        return hmac.compare_digest(message.proof, self._proof(signed))
+        return not self._secrets.are_required or self._secrets.verify(message, self._covered) is not None
 
     def _error(self, other: internal_pb2.ServerRun) -> DuplicateIdError:
         return DuplicateIdError(duplicate_text(self._server_id, _where(other)))
