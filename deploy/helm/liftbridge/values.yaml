@@ -38,6 +38,13 @@ clusterSecret:
 tls:
   existingSecret: ""
 
+# What servers still accept while TLS is turned on or off, or the cluster secret changes. Each of these takes two
+# upgrades (docs/operations/security-changes.md).
+transition:
+  acceptPlaintext: false
+  # The name of the Secret that had the cluster secret before.
+  oldSecret: ""
+
 # The master key of encryption on disk, in the entry `key`.
 encryption:
   existingSecret: ""
@@ -99,7 +106,8 @@ podAnnotations: {}
 # not wait.
 waitForReplicasSeconds: 90
 
-# Let `helm upgrade` stop a healthy server while another is down or terminating.
+# Let `helm upgrade` stop a healthy server while another is down or terminating, or skip a step of a
+# transition.
 upgradeWhileDown: false
 
 # For the Prometheus operator.

@@ -43,6 +43,7 @@ VALUES = {
         },
         "clusterSecret": {"existingSecret": "the-secret"},
         "tls": {"existingSecret": "the-certificate"},
+        "transition": {"acceptPlaintext": True, "oldSecret": "the-old-secret"},
         "encryption": {"existingSecret": "the-key"},
         "persistence": {"storageClass": "fast"},
         "nodeSelector": {"disk": "nvme"},
@@ -229,6 +230,58 @@ def upgrade(pods, values):
         return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+TLS = "tls.existingSecret=certificate"
+PLAINTEXT_TOO = f"{TLS},transition.acceptPlaintext=true"
+NEW_SECRET = "clusterSecret.existingSecret=new"
+BOTH_SECRETS = f"{NEW_SECRET},transition.oldSecret=logs-liftbridge-cluster"
+
+
+def change(before, after, revision="new"):
+    """Install the chart with some values, and render an upgrade to others while the pods have `revision`."""
+    objects = [
+        each | {"metadata": each["metadata"] | {"namespace": "data"}}
+        for each in objects_in(run("helm", *TEMPLATE, "--set", before))
+        if each["kind"] in ("StatefulSet", "Secret")
+    ]
+    status = {"currentRevision": revision, "updateRevision": "new"}
+    with kubernetes_api(*(each | {"status": status} for each in objects)) as url:
+        command = [program("helm"), *TEMPLATE, "--dry-run=server", "--kube-apiserver", url, "--set", after]
+        return objects, subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "revision", "advice"),
+    [
+        ("replicas=3", TLS, "new", "--set transition.acceptPlaintext=true"),
+        ("replicas=1", TLS, "new", ""),
+        ("replicas=3", f"{TLS},upgradeWhileDown=true", "new", ""),
+        ("replicas=3", PLAINTEXT_TOO, "new", ""),
+        (PLAINTEXT_TOO, TLS, "new", ""),
+        (PLAINTEXT_TOO, TLS, "old", "is not complete"),
+        (PLAINTEXT_TOO, "replicas=3", "old", ""),  # gives up a rollout that is stuck
+        (TLS, "replicas=3", "new", "First upgrade with TLS"),
+        (TLS, PLAINTEXT_TOO, "new", ""),
+        ("replicas=3", NEW_SECRET, "new", "--set transition.oldSecret=logs-liftbridge-cluster"),
+        (BOTH_SECRETS, NEW_SECRET, "new", ""),
+        (BOTH_SECRETS, NEW_SECRET, "old", "is not complete"),
+        (BOTH_SECRETS, "replicas=3", "old", ""),
+    ],
+)
+def test_an_upgrade_skips_no_step_of_a_transition(before, after, revision, advice):
+    _, done = change(before, after, revision)
+    assert bool(done.returncode) == bool(advice) and advice in done.stderr, done.stderr
+
+
+def test_a_new_cluster_secret_keeps_the_old_one_and_the_password_of_the_nats_routes():
+    login = "nats.existingSecret=nats-login"
+    before, done = change(login, f"{login},{BOTH_SECRETS}")
+    old, new = (
+        {each["metadata"]["name"]: each["data"] for each in objects if each["kind"] == "Secret"}
+        for objects in (before, objects_in(done.stdout))
+    )
+    assert new == old and len(old) == 2, done.stderr
+
+
 def test_an_upgrade_keeps_the_secret_of_the_cluster():
     data = {"secret": b64encode(b"the text of the secret").decode()}
     meta = {"name": "logs-liftbridge-cluster", "namespace": "data"}
@@ -295,6 +348,8 @@ def test_the_server_accepts_its_configuration(rendered, tmp_path):
     for folder, file in (("cluster", "secret"), ("nats", "password")):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / file).write_text("0123456789abcdef")
+    (tmp_path / "old-cluster").mkdir()
+    (tmp_path / "old-cluster" / "secret").write_text("the previous cluster secret")
     file = tmp_path / "liftbridge.yaml"
     file.write_text(rendered["ConfigMap", "logs-liftbridge"]["data"]["liftbridge.yaml"])
     variables = {

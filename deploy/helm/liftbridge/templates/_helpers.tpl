@@ -59,6 +59,45 @@ A terminating pod stays ready, and counts in readyReplicas, until its probe fail
 {{- end }}
 {{- end }}
 
+{{/*
+During a rollout, old and new pods need a transport and a cluster secret in common. Otherwise the first new pod never
+becomes ready. If the previous rollout is incomplete, pods with still older settings may be running.
+*/}}
+{{- define "liftbridge.checkTransition" -}}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "liftbridge.name" .) }}
+{{- $pod := (($set.spec).template).spec }}
+{{- if and $pod (gt (int $set.spec.replicas) 1) (not .Values.upgradeWhileDown) }}
+{{- $transition := .Values.transition | default dict }}
+{{- $variables := list }}
+{{- range (first $pod.containers).env }}{{ $variables = append $variables .name }}{{ end }}
+{{- $secrets := dict }}
+{{- range $pod.volumes }}{{ $_ := set $secrets .name (.secret).secretName }}{{ end }}
+{{- $hadTls := has "LIFTBRIDGE_TLS_CERT" $variables }}
+{{- $hadPlaintext := or (not $hadTls) (has "LIFTBRIDGE_TRANSITION_ACCEPT_PLAINTEXT" $variables) }}
+{{- $hasTls := not (empty .Values.tls.existingSecret) }}
+{{- $hasPlaintext := or (not $hasTls) $transition.acceptPlaintext }}
+{{- $hadSecrets := compact (list $secrets.cluster (get $secrets "old-cluster")) }}
+{{- $hasSecrets := compact (list (include "liftbridge.clusterSecret" .) $transition.oldSecret) }}
+{{- $keptSecrets := list }}
+{{- range $hadSecrets }}{{ if has . $hasSecrets }}{{ $keptSecrets = append $keptSecrets . }}{{ end }}{{ end }}
+{{- $manual := "(see docs/operations/security-changes.md)" }}
+{{- if and $hasTls (not $hadTls) (not $hasPlaintext) }}
+{{- fail (printf "servers that require TLS cannot join the running ones. Add --set transition.acceptPlaintext=true, and turn that off in a later upgrade %s" $manual) }}
+{{- end }}
+{{- if and (not $hasTls) (not $hadPlaintext) }}
+{{- fail (printf "servers without TLS cannot join the running ones. First upgrade with TLS and --set transition.acceptPlaintext=true %s" $manual) }}
+{{- end }}
+{{- if not $keptSecrets }}
+{{- fail (printf "servers with another cluster secret cannot join the running ones. Add --set transition.oldSecret=%s, and remove that in a later upgrade. If both Secrets have the same text, use --set upgradeWhileDown=true instead %s" $secrets.cluster $manual) }}
+{{- end }}
+{{- $dropsOldSecret := and (get $secrets "old-cluster") (not (has (get $secrets "old-cluster") $hasSecrets)) }}
+{{- $isRolling := ne (toString ($set.status).currentRevision) (toString ($set.status).updateRevision) }}
+{{- if and $isRolling (or $dropsOldSecret (and $hadPlaintext (not $hasPlaintext))) }}
+{{- fail (printf "the rollout that began the transition is not complete. Wait for it with: kubectl rollout status statefulset/%s" (include "liftbridge.name" .)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- define "liftbridge.labels" -}}
 app.kubernetes.io/name: liftbridge
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -150,13 +189,15 @@ tolerations: {{- include "liftbridge.withTexts" . | nindent 2 }}
 {{- end }}
 
 {{/*
-The password by which the NATS servers know each other, where they ask everybody for a login. It follows from the
-cluster's secret, so that it stays the same. Tools that render the chart without a cluster cannot read that one; then
+The password by which the NATS servers know each other, where they ask everybody for a login. It first follows from
+the cluster's secret, and is kept when that changes, because NATS servers with different passwords lose their routes. Tools that render the chart without a cluster cannot read that one; then
 only the network policy keeps other NATS servers out.
 */}}
 {{- define "liftbridge.natsRoutesPassword" -}}
 {{- if and .Values.nats.existingSecret (gt (int .Values.nats.replicas) 1) }}
-{{- with include "liftbridge.clusterSecretText" . }}{{ printf "NATS routes %s" . | sha256sum }}{{ end }}
+{{- $present := lookup "v1" "Secret" .Release.Namespace (printf "%s-routes" (include "liftbridge.natsName" .)) }}
+{{- if $present }}{{ $present.data.password | b64dec }}
+{{- else }}{{ with include "liftbridge.clusterSecretText" . }}{{ printf "NATS routes %s" . | sha256sum }}{{ end }}{{ end }}
 {{- end }}
 {{- end }}
 

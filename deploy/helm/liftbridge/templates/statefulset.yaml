@@ -1,7 +1,9 @@
 {{- $name := include "liftbridge.name" . }}
 {{- $labels := printf "%s\napp.kubernetes.io/component: server" (include "liftbridge.labels" .) }}
 {{- $readNode := (.Values.zones).readNode }}
+{{- $transition := .Values.transition | default dict }}
 {{- include "liftbridge.checkRollout" . }}
+{{- include "liftbridge.checkTransition" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -108,6 +110,12 @@ spec:
             - {name: LIFTBRIDGE_CLIENT_TLS_CERT, value: /etc/liftbridge/tls/tls.crt}
             - {name: LIFTBRIDGE_CLIENT_TLS_KEY, value: /etc/liftbridge/tls/tls.key}
             {{- end }}
+            {{- if and .Values.tls.existingSecret $transition.acceptPlaintext }}
+            - {name: LIFTBRIDGE_TRANSITION_ACCEPT_PLAINTEXT, value: "true"}
+            {{- end }}
+            {{- if $transition.oldSecret }}
+            - {name: LIFTBRIDGE_TRANSITION_OLD_SECRET_FILE, value: /etc/liftbridge/old-cluster/secret}
+            {{- end }}
             {{- with .Values.encryption.existingSecret }}
             - name: LIFTBRIDGE_ENCRYPTION_KEY
               valueFrom: {secretKeyRef: {name: {{ . }}, key: key}}
@@ -141,6 +149,9 @@ spec:
             - {name: config, mountPath: /etc/liftbridge/liftbridge.yaml, subPath: liftbridge.yaml, readOnly: true}
             - {name: cluster, mountPath: /etc/liftbridge/cluster, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            {{- if $transition.oldSecret }}
+            - {name: old-cluster, mountPath: /etc/liftbridge/old-cluster, readOnly: true}
+            {{- end }}
             {{- if .Values.tls.existingSecret }}
             - {name: tls, mountPath: /etc/liftbridge/tls, readOnly: true}
             {{- end }}
@@ -155,6 +166,10 @@ spec:
           configMap: {name: {{ $name }}}
         - name: cluster
           secret: {secretName: {{ include "liftbridge.clusterSecret" . }}, defaultMode: 0440}
+        {{- with $transition.oldSecret }}
+        - name: old-cluster
+          secret: {secretName: {{ . }}, defaultMode: 0440}
+        {{- end }}
         - name: tmp
           emptyDir: {}
         {{- if $readNode }}
