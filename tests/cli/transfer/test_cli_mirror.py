@@ -21,6 +21,8 @@ def test_create_list_and_promote(shared, stubs, tmp_path):
         done = cli(target, "mirror", "create", "copy", *flags)
         assert done.out == f"stream copy mirrors stream {name} of eu, with 2 partitions and 1 replica\n"
         until(lambda: column(target, "copy", "mirror_lag") == {0: 0, 1: 0})
+        # If the message was copied after the last poll of the source, only the next one sets this time.
+        until(lambda: all(column(target, "copy", "mirror_time").values()))
         (listed,) = cli(target, "mirror", "list", "--json").documents
         assert (listed["source"], listed["lag"], listed["problem"]) == ("eu", 0, None)
         assert "lag      0, complete until 20" in cli(target, "stream", "info", "copy").out
