@@ -13,9 +13,10 @@ import suites
 from build_cache import cached
 from harness import Server
 from hypothesis import HealthCheck, settings
-from one_address import OneAddress
+from one_address import OneAddress, UnreachableServers
 from rounds import soak
 from scheduling import prefer_throughput
+from servers import Servers
 
 from liftbridge.util.containment import FAILURES
 
@@ -150,7 +151,7 @@ def pytest_generate_tests(metafunc):
     has_choice = "deployment" in metafunc.fixturenames
     assert has_choice or "one_address" not in marks, "the test's server must come from `deployment`"
     is_wanted = "one_address" in marks or metafunc.config.getoption("one_address")
-    if has_choice and is_wanted and "single_server" not in marks:
+    if has_choice and is_wanted and "direct_only" not in marks:
         repeated = pytest.param(OneAddress, id="one_address", marks=pytest.mark.slow)
         metafunc.parametrize(
             "deployment", [pytest.param(None, id=pytest.HIDDEN_PARAM), repeated], indirect=True
@@ -210,6 +211,12 @@ def unsynced():
 def deployment(request):
     """The class with which a fixture starts the server that clients reach: `Server` or `OneAddress`."""
     return getattr(request, "param", None) or Server
+
+
+@pytest.fixture(scope="module")
+def cluster_deployment(deployment):
+    """The same for a fixture that starts a cluster: `Servers` or `UnreachableServers`."""
+    return UnreachableServers if deployment is OneAddress else Servers
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ import importlib
 from pathlib import Path
 
 import pytest
-from harness import Server
 
 
 @pytest.fixture
@@ -15,8 +14,8 @@ def part(monkeypatch):
 
 
 @pytest.fixture(scope="module")
-def running_server(tmp_path_factory):
+def running_server(tmp_path_factory, deployment):
     """The arguments of `liftbridge-bench` that select this server."""
-    with Server(tmp_path_factory.mktemp("bench")) as server:
+    with deployment(tmp_path_factory.mktemp("bench")) as server:
         addresses = ["--server", server.address, "--nats", server.nats_url]
         yield [*addresses, "--server-pid", server.pid, "--nats-pid", server.nats_pid]

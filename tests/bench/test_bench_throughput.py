@@ -58,6 +58,7 @@ def test_go_and_python_stubs_publish_and_replay(part, monkeypatch, capsys):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.direct_only
 def test_audit_counts_distinct_doubled_and_reordered_messages(part, running_server, tmp_path):
     program("go")
     address, stored = running_server[1], [(0, 0), (0, 3), (1, 0), (0, 1), (0, 1), (1, 0), (1, 1)]

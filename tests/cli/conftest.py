@@ -4,7 +4,6 @@ import os
 
 import pytest
 from cli_support import CONFIG, RUNNER
-from harness import Server
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -15,9 +14,9 @@ def _new_runner():
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
+def shared(tmp_path_factory, deployment):
     """A server with cursors and the activity stream."""
-    with Server(tmp_path_factory.mktemp("shared"), CONFIG) as running:
+    with deployment(tmp_path_factory.mktemp("shared"), CONFIG) as running:
         yield running
 
 

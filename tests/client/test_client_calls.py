@@ -12,7 +12,7 @@ import anyio
 import pytest
 from calls import fresh
 from client_support import both_backends, on_asyncio, on_trio, run, take
-from harness import Server, freeze
+from harness import freeze
 
 import liftbridge.client as lc
 from liftbridge.proto import api_pb2
@@ -22,13 +22,14 @@ pytestmark = pytest.mark.quick
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
+def shared(tmp_path_factory, deployment):
     """One server for tests that leave it as it is; its streams have names of their own."""
-    with Server(tmp_path_factory.mktemp("server") / "server") as running:
+    with deployment(tmp_path_factory.mktemp("server") / "server") as running:
         yield running
 
 
 @both_backends
+@pytest.mark.one_address
 def test_published_message_is_read_with_all_fields(shared, backend):
     name = fresh()
 
@@ -98,6 +99,7 @@ def test_settings_reach_the_stream(shared, backend):
 
 
 @on_asyncio
+@pytest.mark.direct_only
 def test_metadata_is_typed(shared, backend):
     name = fresh()
 
@@ -172,6 +174,7 @@ def test_start_and_stop_positions_select_messages(shared, backend, start, stop, 
 
 
 @on_asyncio
+@pytest.mark.one_address
 def test_subscriptions_by_time_and_in_reverse_select_messages(shared, backend):
     name = fresh()
 
@@ -276,6 +279,7 @@ def test_deletion_of_a_stream_ends_its_subscriptions(shared, backend):
 
 
 @both_backends
+@pytest.mark.one_address
 def test_pipelined_publisher_keeps_order_and_gets_every_ack(shared, backend):
     name = fresh()
 
@@ -419,6 +423,7 @@ def test_messages_without_acks_are_sent_before_the_block_ends(shared, backend):
 
 
 @on_asyncio
+@pytest.mark.one_address
 def test_partitioner_chooses_the_partition(shared, backend):
     name = fresh()
 

@@ -6,14 +6,13 @@ import anyio
 import pytest
 from calls import fresh
 from client_support import both_backends, run
-from harness import Server
 
 import liftbridge.client as lc
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server") / "server") as running:
+def shared(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("server") / "server") as running:
         yield running
 
 

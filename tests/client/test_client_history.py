@@ -12,8 +12,8 @@ from liftbridge.client import Outgoing, sync
 
 
 @pytest.fixture(scope="module")
-def client(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server")) as server, sync.connect(server.address) as connected:
+def client(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("server")) as server, sync.connect(server.address) as connected:
         yield connected
 
 

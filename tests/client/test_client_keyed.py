@@ -10,7 +10,6 @@ import grpc
 import pytest
 from calls import TIMEOUT, fresh
 from client_support import both_backends, on_asyncio, on_trio, run, take
-from harness import Server
 from relay import Relay
 
 import liftbridge.client as lc
@@ -24,8 +23,8 @@ TOMBSTONES = {"compact_enabled": True, "compact_tombstones": True}
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server"), {"cursors.stream.partitions": 1}) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("server"), {"cursors.stream.partitions": 1}) as running:
         yield running
 
 
@@ -49,6 +48,7 @@ def fill(client, name, keys=KEYS, rounds=3, size=0):
     return dict.fromkeys(keys, value)
 
 
+@pytest.mark.one_address
 def test_append_is_conditional_and_history_has_it_in_order(client):
     name = keyed(client)
     paid = lc.Event(b"paid", {"by": b"card"})
@@ -154,6 +154,7 @@ def test_filters_by_key_need_only_the_partitions_of_the_keys(client):
         assert [each.value for each in messages] == [b"0", b"1", b"2"]
 
 
+@pytest.mark.one_address
 def test_key_chooses_the_partition(client):
     name, expected = keyed(client), [lc.partition_of_key(key, 4) for key in KEYS]
     for partitioner in None, lc.RoundRobin():
@@ -329,6 +330,7 @@ def test_group_refuses_latest_per_key(client):
 
 
 @pytest.mark.parametrize("settings", [{}, TOMBSTONES], ids=["plain", "tombstones"])
+@pytest.mark.one_address
 def test_table_has_the_values_of_when_it_was_made(client, settings):
     pyarrow = pytest.importorskip("pyarrow")
     name = keyed(client, **settings)

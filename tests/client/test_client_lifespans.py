@@ -8,17 +8,16 @@ import anyio
 import pytest
 from calls import fresh
 from client_support import both_backends, run
-from harness import Server
 
 import liftbridge.client as lc
 from liftbridge.client._util.background import BackgroundTaskGroup, ScopedTask
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
+def shared(tmp_path_factory, deployment):
     """One server for tests that leave it as it is; its streams have names of their own."""
     config = {"cursors.stream.partitions": 1}
-    with Server(tmp_path_factory.mktemp("server") / "server", config) as running:
+    with deployment(tmp_path_factory.mktemp("server") / "server", config) as running:
         yield running
 
 

@@ -13,8 +13,8 @@ from liftbridge.proto import api_pb2
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server")) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("server")) as running:
         yield running
 
 

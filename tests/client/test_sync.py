@@ -18,7 +18,6 @@ import weakref
 import pytest
 from calls import TIMEOUT, fresh
 from client_support import both_backends, run
-from harness import Server
 
 import liftbridge.client as lc
 from liftbridge.client import sync
@@ -40,8 +39,10 @@ ADDED = {"Client": {"close"}, "PublishFuture": {"result"}}
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server") / "server", {"cursors.stream.partitions": 1}) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(
+        tmp_path_factory.mktemp("server") / "server", {"cursors.stream.partitions": 1}
+    ) as running:
         yield running
 
 
@@ -141,6 +142,7 @@ def test_group_continues_at_its_checkpoint(client):
     assert values == [0, 1, 2, 2, 3, 4, 5]
 
 
+@pytest.mark.direct_only
 def test_cluster_calls_are_available(client, server):
     assert [broker.id for broker in client.cluster.status().brokers] == [server.server_id]
 
@@ -180,6 +182,7 @@ def test_partitioner_cannot_call_the_client(client):
 
 
 @both_backends
+@pytest.mark.direct_only
 def test_client_works_inside_a_running_event_loop(server, backend):
     """Notebooks run cells in an event loop."""
 

@@ -2,7 +2,6 @@
 
 import pytest
 from console_support import CONFIG, opened, password_entry
-from harness import Server
 from waiting import TIMEOUT
 
 from liftbridge.console import events, login, messages
@@ -17,9 +16,9 @@ def console_constants(monkeypatch):
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
+def shared(tmp_path_factory, deployment):
     """A server with cursors and the activity stream."""
-    with Server(tmp_path_factory.mktemp("shared"), CONFIG) as running:
+    with deployment(tmp_path_factory.mktemp("shared"), CONFIG) as running:
         yield running
 
 

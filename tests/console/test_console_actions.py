@@ -133,11 +133,13 @@ def test_key_is_erased(console, stubs):
     assert values(stubs, "people", 1) == [b"bob"]
 
 
+@pytest.mark.direct_only
 def test_a_plan_changes_nothing(console):
     found = console.post("preview/rebalance")
     assert found["plan"] == {"count": 0, "moves": []}
 
 
+@pytest.mark.direct_only
 def test_a_single_server_has_nothing_to_move_or_to_elect(console, stubs):
     name = create(stubs)
     assert console.do("set-replicas", name=name, replicas=1)["done"].startswith("0 partitions")
@@ -148,6 +150,7 @@ def test_a_single_server_has_nothing_to_move_or_to_elect(console, stubs):
     assert "already have the requested leader" in console.do("elect", stream=name)["done"]
 
 
+@pytest.mark.direct_only
 def test_what_the_cluster_refuses_has_its_reason(console, shared):
     assert "nobody would be left to lead" in console.do("drain", 409, server=shared.server_id)["error"]
     assert "nobody" in console.do("drain", 404, server="nobody")["error"]

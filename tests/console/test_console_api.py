@@ -16,6 +16,7 @@ def publish(stubs, stream, count, partition=0, **fields):
         stubs.Publish(request, timeout=TIMEOUT)
 
 
+@pytest.mark.direct_only
 def test_the_overview_says_that_all_is_well(tmp_path):
     # Other tests leave dead jobs and groups without members on the shared server.
     with Server(tmp_path, CONFIG) as server, opened(server.address) as console:

@@ -487,6 +487,7 @@ def test_the_login(window, shared, tmp_path):
 
 
 @pytest.mark.parametrize("size", [NARROW, WIDE])
+@pytest.mark.direct_only
 def test_publishers_and_free_space_are_shown(tab, stubs, size):
     name = create(stubs)
     publish(stubs, name, b"x")

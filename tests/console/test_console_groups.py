@@ -58,6 +58,7 @@ def test_a_reset_shows_its_plan_and_does_it(console, billing):
     assert console.get("group", id=billing)["positions"][0]["position"] == 3
 
 
+@pytest.mark.direct_only
 def test_readers_show_that_servers_filter_a_live_view(console, stubs):
     name = create(stubs, partitions=2)
     console.do("reset-group", group="watching", stream=name, to="earliest")

@@ -45,6 +45,7 @@ def pages(console, **parameters):
 
 
 @pytest.mark.parametrize(("back", "start"), [(1, "latest"), (0, "earliest")])
+@pytest.mark.one_address
 def test_pages_of_all_partitions_are_merged_by_time(console, many, back, start):
     found = pages(console, stream=many, back=back, start=start, count=7)
     assert len(found[0]) == 7

@@ -19,9 +19,9 @@ pytestmark = pytest.mark.quick
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory):
+def three(tmp_path_factory, cluster_deployment):
     """Three servers; a test leaves them running, in sync, and neither drained nor on their way."""
-    with Servers(tmp_path_factory.mktemp("operated"), 3, NO_FAILOVER) as servers:
+    with cluster_deployment(tmp_path_factory.mktemp("operated"), 3, NO_FAILOVER) as servers:
         wait_formed(servers.all)
         yield servers
 
@@ -50,6 +50,7 @@ def test_status_of_a_healthy_cluster_has_two_lines(three):
     assert name in cli(three[0], "stream", "list").out
 
 
+@pytest.mark.direct_only
 def test_brokers_lists_state_address_and_vote_of_each_server(three):
     documents = cli(three[1], "cluster", "brokers", "--json").documents
     assert [(each["broker"], each["state"], each["votes"]) for each in documents] == [
@@ -113,6 +114,7 @@ def test_drained_server_leads_again_after_the_drain(three):
     assert cli(three[0], "cluster", "elect", name).out == ""
 
 
+@pytest.mark.one_address
 def test_elect_makes_the_given_server_leader(three):
     name = create(three.any_api(), partitions=2, replicationFactor=2)
     three.leader_of(name)  # every server knows the stream
@@ -163,6 +165,7 @@ def test_unclean_election_requires_a_flag_and_confirmation(three):
     assert (asked, "has a leader; nothing was changed" in shown) == (0, True)
 
 
+@pytest.mark.one_address
 def test_replicas_are_moved_by_flags_and_by_a_file(three, tmp_path):
     api = three.any_api()
     name = create(api, replicationFactor=1)

@@ -23,6 +23,7 @@ def leave(stubs, group, consumer):
     stubs.LeaveConsumerGroup(request, timeout=30)
 
 
+@pytest.mark.one_address
 def test_cursor_commands_set_and_get_offsets(shared, stubs):
     name = create(stubs)
     assert "liftbridge cursor set" in cli(shared, "cursor", "get", "c", name, status=3).err
@@ -37,6 +38,7 @@ def test_cursor_commands_set_and_get_offsets(shared, stubs):
     assert "not an integer" in cli(shared, "cursor", "set", "c", name, "x", status=2).err
 
 
+@pytest.mark.direct_only
 def test_group_describe_shows_members_and_lag(shared, stubs):
     name, other = create(stubs, partitions=2), create(stubs)
     publish_many(stubs, name, [b"x"] * 10)
@@ -117,6 +119,7 @@ def test_group_skips_a_message_and_drops_a_stream_while_it_has_members(shared, s
     leave(stubs, group, "one")
 
 
+@pytest.mark.one_address
 def test_group_reset_moves_positions_unless_it_has_members(shared, stubs):
     name, group = create(stubs, partitions=2), fresh("group")
     publish_many(stubs, name, [b"x"] * 10)

@@ -15,6 +15,7 @@ def client(shared):
         yield connected
 
 
+@pytest.mark.one_address
 def test_list_and_describe_show_the_jobs(shared, client):
     name = with_jobs_in_each_state(client)
     cells = cli(shared, "queue", "list", name).out.rstrip("\n").split("\t")
@@ -28,6 +29,7 @@ def test_list_and_describe_show_the_jobs(shared, client):
     assert "COMES AGAIN" in shown
 
 
+@pytest.mark.one_address
 def test_retry_and_purge_change_the_jobs(shared, client):
     name = with_jobs_in_each_state(client)
     queue = (name, "--group", GROUP)

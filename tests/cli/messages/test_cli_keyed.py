@@ -16,6 +16,7 @@ def name(shared):
     return created
 
 
+@pytest.mark.one_address
 def test_append_and_history(shared, name):
     first = cli(shared, "append", name, "ann", "a", "b", "--after", "none", "--header", "h=1", "--json")
     assert [(each["partition"], each["offset"]) for each in first.documents] == [
@@ -95,6 +96,7 @@ def test_publish_and_subscribe_find_the_partitions_of_keys(shared, name, tmp_pat
     cli(None, "table", name, *latest, "--to", "-", "--format", "csv", "--source", str(tmp_path), status=2)
 
 
+@pytest.mark.direct_only
 def test_compaction_with_retention_is_a_warning(shared):
     created = cli(shared, "stream", "create", name := fresh(), "--compact-enabled")
     assert "retention still deletes the only value of a key 7d after" in created.err

@@ -70,6 +70,7 @@ def test_unknown_stream_is_reported_with_status_3(shared):
     assert "liftbridge stream list" in done.err
 
 
+@pytest.mark.one_address
 def test_partition_is_chosen_by_number_or_partitioner(shared, stubs):
     name = create(stubs, partitions=3)
     cli(shared, "publish", "--stream", name, "x", "--partition", "2")

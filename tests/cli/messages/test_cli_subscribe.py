@@ -98,6 +98,7 @@ def test_lines_of_several_partitions_begin_with_the_partition(shared, stubs):
     assert "no partition 9" in cli(shared, "subscribe", name, "-p", "9", status=3).err
 
 
+@pytest.mark.one_address
 def test_messages_of_partitions_are_merged_by_time(shared, stubs):
     name = create(stubs, partitions=3)
     for number in range(30):

@@ -43,6 +43,7 @@ def test_file_has_all_messages(shared, client, shop, tmp_path, name):
     assert [path.name for path in tmp_path.iterdir()] == [name]
 
 
+@pytest.mark.one_address
 def test_csv_with_filters_and_json(shared, shop):
     flags = (
         f"--key us --key other --header trace=3 --header trace --subject {shop}.* -p 1 --from 4 --until 15"

@@ -60,6 +60,7 @@ for word in "${COMPREPLY[@]}"; do printf '%s\\n' "$word"; done"""
     return ran.stdout.split("\n")[:-1]
 
 
+@pytest.mark.direct_only
 def test_bash_completes_commands_flags_and_values(folder, shared):
     assert {"stream", "publish", "completion", "log", "dev"} <= set(bash(folder, "liftbridge", ""))
     assert bash(folder, "liftbridge", "str") == ["stream"]

@@ -24,6 +24,7 @@ def filled(stubs, **fields):
     return name
 
 
+@pytest.mark.one_address
 def test_edit_prints_the_changed_settings(shared, stubs):
     name = create(stubs)
     done = cli(shared, "stream", "edit", name, "--retention-max-age", "7d", "--sync-policy", "interval")
@@ -63,6 +64,7 @@ def test_info_shows_settings_with_their_source(shared, stubs):
     assert "-1" not in row, "people see no numbers where there are no messages"
 
 
+@pytest.mark.one_address
 def test_purge_removes_messages_before_an_offset_or_time(shared, stubs):
     name = filled(stubs, partitions=2)
     done = cli(shared, "stream", "purge", name, "--before", "4", "-p", "0", "--dry-run")

@@ -3,7 +3,6 @@
 import pytest
 from calls import fresh, until
 from cli_support import CONFIG, NOBODY, advised, cli
-from harness import Server
 
 from liftbridge.client import Event, Outgoing, sync
 from liftbridge.proto import api_pb2
@@ -18,9 +17,11 @@ def client(shared):
 
 
 @pytest.fixture(scope="module")
-def other(tmp_path_factory):
+def other(tmp_path_factory, deployment):
     """Another cluster, which takes small requests only."""
-    with Server(tmp_path_factory.mktemp("other"), {**CONFIG, "limits.request.max.bytes": 200_000}) as running:
+    with deployment(
+        tmp_path_factory.mktemp("other"), {**CONFIG, "limits.request.max.bytes": 200_000}
+    ) as running:
         yield running
 
 
@@ -69,6 +70,7 @@ def messages(client, name):
         )
 
 
+@pytest.mark.one_address
 def test_copy_has_messages_settings_and_positions(shared, client, orders):
     copy = fresh()
     (result,) = cli(shared, "stream", "copy", orders, copy, "--json").documents
@@ -111,6 +113,7 @@ def test_the_advised_copy_moves_misplaced_keys_and_says_what_it_omits(shared, cl
     assert client.fetch_cursor("billing", "NEW", 1) == -1
 
 
+@pytest.mark.one_address
 def test_copy_in_another_cluster(shared, client, other, orders, tmp_path):
     cli(None, "context", "save", "staging", "--server", other.address, home=tmp_path)
     cli(

@@ -141,6 +141,7 @@ def test_list_hides_internal_streams_by_default(shared, stubs):
     assert {"__cursors", "__activity", name} <= {document["stream"] for document in everything}
 
 
+@pytest.mark.direct_only
 def test_info_shows_offsets_and_leaders_of_partitions(shared, stubs):
     name = create(stubs, partitions=2)
     publish(stubs, name, b"x", partition=1)

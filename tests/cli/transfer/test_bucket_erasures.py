@@ -94,6 +94,7 @@ def test_message_of_a_restored_stream_is_erased_in_the_backups_of_its_original(s
     assert values(name, f"{url}#2") == [b"of bob", b"only in the original"]
 
 
+@pytest.mark.one_address
 def test_restore_keeps_erased_keys_and_the_messages_that_came_later(shared, client, url):
     name = backed_up(shared, url)
     client.cluster.erase_key(name, b"ann")

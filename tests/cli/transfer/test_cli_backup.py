@@ -30,6 +30,7 @@ from liftbridge.util.private_files import open_private
 pytestmark = pytest.mark.quick
 
 
+@pytest.mark.one_address
 def test_restored_stream_has_all_messages_cursors_and_settings(shared, stubs, tmp_path):
     name = create(stubs, partitions=3, compactEnabled=nullable(False), retentionMaxMessages=nullable(10**6))
     publish(stubs, name, b"first", key=b"k", headers={"a": b"\xff", "Nats-TTL": b"1h"})

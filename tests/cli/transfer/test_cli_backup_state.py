@@ -31,7 +31,7 @@ def client(shared):
 
 
 @pytest.fixture(scope="module")
-def other(tmp_path_factory):
+def other(tmp_path_factory, deployment):
     """A cluster with another namespace, other defaults and a master key."""
     config = CONFIG | {
         "clustering.namespace": "elsewhere",
@@ -40,7 +40,7 @@ def other(tmp_path_factory):
         "streams.encryption": True,
         "limits.request.max.bytes": 200_000,
     }
-    with Server(tmp_path_factory.mktemp("other"), config, environment=KEY) as running:
+    with deployment(tmp_path_factory.mktemp("other"), config, environment=KEY) as running:
         yield running
 
 

@@ -16,7 +16,7 @@ from erasure_support import back_up_here, files_with, secret
 from harness import Server
 from mirroring import column, write_sources
 from queue_support import counted
-from servers import NO_FAILOVER, Servers
+from servers import NO_FAILOVER
 from table_support import read
 
 from liftbridge.client import AckPolicy, Outgoing, Timestamp, sync
@@ -34,9 +34,9 @@ CONFIG = {
 
 
 @pytest.fixture(scope="module")
-def clusters(tmp_path_factory):
+def clusters(tmp_path_factory, cluster_deployment):
     directory = tmp_path_factory.mktemp("erasures")
-    with Servers(directory, 3, CONFIG) as servers:
+    with cluster_deployment(directory, 3, CONFIG) as servers:
         sources = write_sources(directory / "sources.yaml", eu={"servers": [servers[0].address]})
         config = {**sources, "clustering.namespace": "us", "cursors.stream.partitions": 1}
         with Server(directory / "mirror", config) as mirror:

@@ -7,14 +7,13 @@ from datetime import datetime, timedelta, timezone
 import pytest
 from calls import fresh
 from client_support import both_backends, run, take
-from harness import Server
 
 import liftbridge.client as lc
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("streams")) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("streams")) as running:
         yield running
 
 

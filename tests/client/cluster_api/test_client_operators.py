@@ -5,19 +5,20 @@ from __future__ import annotations
 import pytest
 from calls import create, fresh
 from client_support import on_asyncio, on_trio, run
-from servers import NO_FAILOVER, Servers, described
+from servers import NO_FAILOVER, described
 
 import liftbridge.client as lc
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory):
+def three(tmp_path_factory, cluster_deployment):
     """Three servers, none of them drained between two tests."""
-    with Servers(tmp_path_factory.mktemp("operators"), 3, NO_FAILOVER) as servers:
+    with cluster_deployment(tmp_path_factory.mktemp("operators"), 3, NO_FAILOVER) as servers:
         yield servers
 
 
 @on_asyncio
+@pytest.mark.direct_only
 def test_status_reports_brokers_and_partition_counts(three, backend):
     create(three.any_api(), name := fresh("counted"), partitions=2, replicationFactor=2)
     three.wait_in_sync(name, 2)  # another server is asked, which learns of the stream later
@@ -40,6 +41,7 @@ def test_status_reports_brokers_and_partition_counts(three, backend):
 
 
 @on_trio
+@pytest.mark.one_address
 def test_drained_server_leads_nothing_until_drain_ends(three, backend):
     name = create(three.any_api(), partitions=3, replicationFactor=3)
 

@@ -11,8 +11,8 @@ import liftbridge.client as lc
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("groups"), {"cursors.stream.partitions": 1}) as server:
+def shared(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("groups"), {"cursors.stream.partitions": 1}) as server:
         yield server
 
 

@@ -9,17 +9,16 @@ import anyio
 import pytest
 from calls import fresh
 from client_support import both_backends, in_thread, on_asyncio, run
-from harness import Server
 
 import liftbridge.client as lc
 from liftbridge.proto import api_pb2
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
+def shared(tmp_path_factory, deployment):
     """One server for tests that leave it as it is; its streams have names of their own."""
     config = {"cursors.stream.partitions": 1}
-    with Server(tmp_path_factory.mktemp("server") / "server", config) as running:
+    with deployment(tmp_path_factory.mktemp("server") / "server", config) as running:
         yield running
 
 
@@ -32,6 +31,7 @@ async def publish(client, count):
 
 
 @on_asyncio
+@pytest.mark.one_address
 def test_blocked_member_keeps_its_membership_and_reports_where_it_blocks(shared, backend, caplog):
     """The warning comes after the group's timeout. test_virtual_client_silence.py has the other cases."""
 

@@ -6,15 +6,17 @@ from contextlib import suppress
 
 import pytest
 from calls import fresh
-from harness import Server
 
 from liftbridge.client.sync import connect
 
 
 @pytest.fixture(scope="module")
-def client(tmp_path_factory):
+def client(tmp_path_factory, deployment):
     directory = tmp_path_factory.mktemp("server") / "server"
-    with Server(directory, {"cursors.stream.partitions": 1}) as server, connect(server.address) as connected:
+    with (
+        deployment(directory, {"cursors.stream.partitions": 1}) as server,
+        connect(server.address) as connected,
+    ):
         yield connected
 
 

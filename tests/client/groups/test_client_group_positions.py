@@ -4,14 +4,15 @@ import anyio
 import pytest
 from calls import fresh
 from client_support import both_backends, run, take
-from harness import Server
 
 import liftbridge.client as lc
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server") / "server", {"cursors.stream.partitions": 1}) as running:
+def shared(tmp_path_factory, deployment):
+    with deployment(
+        tmp_path_factory.mktemp("server") / "server", {"cursors.stream.partitions": 1}
+    ) as running:
         yield running
 
 

@@ -6,15 +6,14 @@ import anyio
 import pytest
 from calls import fresh
 from client_support import on_asyncio, on_trio, run, take
-from harness import Server
 
 import liftbridge.client as lc
 from liftbridge.client._connections.routing import RpcRouter
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("starts"), {"cursors.stream.partitions": 2}) as server:
+def shared(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("starts"), {"cursors.stream.partitions": 2}) as server:
         yield server
         assert "Traceback" not in server.log
 

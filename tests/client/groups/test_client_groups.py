@@ -82,10 +82,10 @@ class Work:
 
 
 @pytest.fixture
-def server(tmp_path):
+def server(tmp_path, deployment):
     # No member expires, however long it is starved. tests/virtual has members that vanish without a trace.
     config = {"cursors.stream.partitions": 2, "groups.consumer.timeout": "1h"}
-    with Server(tmp_path / "server", config) as running:
+    with deployment(tmp_path / "server", config) as running:
         yield running
         assert "Traceback" not in running.log
 
@@ -152,6 +152,7 @@ def check(
 
 @pytest.mark.timeout(SECONDS + 30)
 @pytest.mark.soak
+@pytest.mark.one_address
 def test_each_message_is_handled_once_during_rebalances(server, tmp_path):
     async def scenario() -> None:
         with members_of(server, tmp_path) as (members, start):

@@ -12,7 +12,7 @@ import trio
 import trio.testing
 from calls import create, fresh, read_all
 from client_support import both_backends, run
-from harness import Server, run_command
+from harness import run_command
 from relay import Relay
 
 import liftbridge.client as lc
@@ -30,8 +30,8 @@ pytestmark = pytest.mark.quick
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server") / "server") as running:
+def shared(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("server") / "server") as running:
         yield running
 
 

@@ -2,7 +2,6 @@
 
 import pytest
 from calls import fresh
-from harness import Server
 
 import liftbridge.client as lc
 from liftbridge.client import sync
@@ -13,8 +12,8 @@ SETTING = "optimistic_concurrency_control"
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server")) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("server")) as running:
         yield running
 
 

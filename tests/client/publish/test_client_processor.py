@@ -10,7 +10,6 @@ import pytest
 from calls import create, publish_many, read_all
 from client_support import run
 from forked_programs import program
-from harness import Server
 from servers import until
 
 import liftbridge.client as lc
@@ -28,9 +27,9 @@ Publisher.flush = lambda self: (flush(self), os.kill(os.getpid(), signal.SIGKILL
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
+def server(tmp_path_factory, deployment):
     config = {"cursors.stream.partitions": 1, "groups.consumer.timeout": "3s"}
-    with Server(tmp_path_factory.mktemp("server"), config) as running:
+    with deployment(tmp_path_factory.mktemp("server"), config) as running:
         yield running
 
 

@@ -19,9 +19,9 @@ LIMIT = 20_000
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
+def shared(tmp_path_factory, deployment):
     """One server for tests that leave it as it is; its streams have names of their own."""
-    with Server(tmp_path_factory.mktemp("server") / "server") as running:
+    with deployment(tmp_path_factory.mktemp("server") / "server") as running:
         yield running
 
 

@@ -9,7 +9,6 @@ import pytest
 from calls import PATIENCE, fresh
 from client_support import on_asyncio, on_trio, run, take
 from cluster import STREAM, Cluster
-from harness import Server
 
 import liftbridge.client as lc
 
@@ -17,10 +16,10 @@ VALUE = bytes(1_000)
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
+def shared(tmp_path_factory, deployment):
     """One server for tests that leave it as it is; its streams have names of their own."""
     config = {"cursors.stream.partitions": 1}
-    with Server(tmp_path_factory.mktemp("server") / "server", config) as running:
+    with deployment(tmp_path_factory.mktemp("server") / "server", config) as running:
         yield running
 
 

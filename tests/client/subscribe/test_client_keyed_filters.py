@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from calls import fresh
-from harness import Server, run_command
+from harness import run_command
 from table_support import rows
 
 from liftbridge import tables
@@ -16,8 +16,8 @@ ALL = {"start": "earliest", "stop": "latest"}
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server")) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("server")) as running:
         yield running
 
 
@@ -46,6 +46,7 @@ def test_keys_choose_their_partitions(client, caplog, partitions):
     assert "reads partition 0" not in caplog.text
 
 
+@pytest.mark.direct_only
 def test_last_token_of_a_key_is_no_partition_suffix(server, client, tmp_path):
     client.create_stream("rooms", "rooms.>", key_from_subject=3, partitions=4)
     rooms = [f"rooms.{each}" for each in ("attic", "cellar", "garage", "hall", "kitchen", "study")]

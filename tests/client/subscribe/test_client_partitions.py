@@ -13,8 +13,8 @@ SOON = lc.Options(metadata_interval=0.05)
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server") / "server") as running:
+def shared(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("server") / "server") as running:
         yield running
 
 

@@ -7,7 +7,6 @@ import pytest
 from calls import fresh
 from client_support import run
 from cluster import STREAM, Cluster
-from harness import Server
 
 import liftbridge.client as lc
 from liftbridge.client import sync
@@ -17,8 +16,8 @@ both_kinds = pytest.mark.parametrize("all_partitions", [False, True])
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server")) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("server")) as running:
         yield running
 
 

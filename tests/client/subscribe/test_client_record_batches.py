@@ -7,7 +7,6 @@ import random
 
 import pytest
 from calls import TIMEOUT, create, nullable, publish, publish_many, read
-from harness import Server
 from server.raw_peers import RawNats
 
 from liftbridge.client import Options
@@ -18,8 +17,8 @@ from liftbridge.proto import api_pb2
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server")) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("server")) as running:
         yield running
 
 

@@ -14,7 +14,6 @@ import pyarrow as pa
 import pytest
 from calls import fresh
 from client_support import both_backends, run
-from harness import Server
 from table_support import offsets, orders, publish, read, rows, subscribed
 
 import liftbridge.client as lc
@@ -26,8 +25,8 @@ COLUMNS = ["partition", "offset", "timestamp", "subject", "key", "value", "heade
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("server"), {"streams.sync.policy": "never"}) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("server"), {"streams.sync.policy": "never"}) as running:
         yield running
 
 
@@ -60,6 +59,7 @@ def stream_of(client, values):
     return name
 
 
+@pytest.mark.one_address
 def test_rows_are_the_messages_of_all_partitions(client, shop):
     table = client.table(shop)
     assert table.columns == COLUMNS
@@ -79,6 +79,7 @@ def test_all_readers_get_the_same_rows(client, shop, polars, duckdb):
 
 
 @both_backends
+@pytest.mark.one_address
 def test_readers_may_block_the_event_loop_of_the_client(server, shop, backend, polars, duckdb):
     async def scenario():
         async with lc.connect(server.address) as client:
