@@ -63,3 +63,14 @@ async def test_a_new_server_with_another_secret_is_named(cluster):
         await stop(cluster, "s4")
         await start(cluster, "s4")
         assert "secret" not in lines(await client.cluster.status())
+
+
+@scenario
+async def test_a_different_new_secret_is_named_before_the_transition_ends(cluster):
+    await form_quiet(cluster, {"clustering.secret": OLD})
+    for name, secret in {"s1": NEW, "s2": NEW, "s3": f"{NEW} with a typo"}.items():
+        await stop(cluster, name)
+        await start(cluster, name, settings={"clustering.secret": secret, "transition.old.secret": OLD})
+        output = await run_command("cluster status --wait", *cluster.addresses("s1"))
+        assert "transition.old.secret is needed by s3" in output, output
+    assert "s3: transition.old.secret is needed by s1" in output, output

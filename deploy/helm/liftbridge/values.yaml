@@ -107,7 +107,7 @@ podAnnotations: {}
 waitForReplicasSeconds: 90
 
 # Let `helm upgrade` stop a healthy server while another is down or terminating, or skip a step of a
-# transition.
+# transition. With --reuse-values, it stays in effect until you set it to false again.
 upgradeWhileDown: false
 
 # For the Prometheus operator.

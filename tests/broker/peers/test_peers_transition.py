@@ -105,7 +105,7 @@ async def test_changing_the_secret_accepts_no_other(secret):
         assert node.peers.linked == ()
 
 
-async def test_a_server_without_the_new_secret_gets_no_proof_of_it():
+async def test_the_answer_proves_only_the_secret_that_the_caller_has_proven():
     async with net() as made:
         node = await made.add(Node(own(2), secret=NEW, old_secret=b""), dials=False)
         async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):

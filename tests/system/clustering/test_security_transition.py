@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import released
+import trustme
 import yaml
 from harness import run_command
 from pages import blocks
@@ -128,6 +129,7 @@ class Application:
         until(has_progressed)
 
 
+@pytest.mark.timeout(300)  # thirteen restarts
 def test_security_is_turned_on_and_the_secret_is_changed_under_load(tmp_path):
     with Cluster(tmp_path) as cluster:
         turn_on, change_secret = cluster.printed()
@@ -140,13 +142,16 @@ def test_security_is_turned_on_and_the_secret_is_changed_under_load(tmp_path):
             roll(turn_on, False)
             said = cluster.status(tls=True).out
             (printed,) = (each.text for each in blocks(MANUAL) if "$ liftbridge cluster status" in each.text)
-            for line in printed.replace("s1, s2 and s3", "s0, s1 and s2").splitlines():
-                assert "still accepted" not in line or line in said
+            lines = re.findall(r".*still accepted.*", printed.replace("s1, s2 and s3", "s0, s1 and s2"))
+            assert len(lines) == 2 and all(line in said for line in lines), said
             assert "transition.accept.plaintext is needed by" in said
+            assert "secret is needed by" not in said
             assert any("127.0.0.1 connects without TLS" in server.log for server in cluster.all)
 
         with application.running(tls=True) as client:
-            until(lambda: "is needed by" not in cluster.status(tls=True).out)
+            until(
+                lambda: "still accepted" in (out := cluster.status(tls=True).out) and "needed by" not in out
+            )
             assert "transition" not in roll({}, True)
             assert "remove transition.old.secret" in roll(change_secret, True)
             assert "transition" not in roll({}, True)
@@ -193,6 +198,35 @@ def test_a_server_that_skips_the_transition_is_named_on_both_sides(tmp_path):
         assert cluster.status("--wait", tls=False).status == 0
 
 
+def test_a_first_server_whose_tls_would_not_work_does_not_start(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        turn_on, _ = cluster.printed()
+        first, files = cluster[2], cluster.files
+        plain = dict(first.config)
+        assert first.stop() == 0
+        other_ca = trustme.CA()
+        files.put("other.pem", other_ca.cert_pem.bytes())
+        foreign = other_ca.issue_cert("127.0.0.1")
+        unauthenticated = dict.fromkeys(("clustering.secret.file", "transition.accept.no.secret"))
+        for pair, changes, advice in (
+            (
+                foreign,
+                unauthenticated | {"tls.client.auth.enabled": False},
+                "a secret or client certificates",
+            ),
+            (files.ca.issue_cert("other.example"), {}, "tls.cert must name 127.0.0.1"),
+            (foreign, {}, "be signed by a CA in clustering.tls.ca"),
+            (foreign, {"clustering.tls.ca": str(files.directory / "other.pem")}, "valid for client use"),
+        ):
+            files.put("server.key", pair.private_key_pem.bytes())
+            files.put("server.pem", pair.cert_chain_pems[0].bytes())
+            first.config = plain | turn_on | changes
+            first.lines.clear()
+            first.spawn()
+            assert first.wait_end() != 0
+            assert advice in first.log
+
+
 def test_client_certificates_are_optional_during_their_transition(tmp_path):
     files = Files(tmp_path / "etc")
     config = files.config(authz=False, transition_accept_no_certificate=True)
@@ -214,5 +248,9 @@ def test_the_first_restart_of_a_transition_may_be_an_upgrade(tmp_path, version):
         server.config["clustering.secret.file"] = turn_on["clustering.secret.file"]
     del turn_on["transition.accept.no.secret"]
     with cluster:
-        cluster.roll(turn_on | change_secret, tls=False)
+        application = Application(cluster)
+        with application.connect(tls=False) as client:
+            client.create_stream(STREAM, partitions=3, replication_factor=3, min_isr=2)
+        with application.running(tls=False):
+            cluster.roll(turn_on | change_secret, tls=False, after_each=application.progresses)
         assert not [server.log for server in cluster.all if "another clustering.secret" in server.log]

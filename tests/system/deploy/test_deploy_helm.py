@@ -230,51 +230,66 @@ def upgrade(pods, values):
         return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+PLAIN = "replicas=3"
 TLS = "tls.existingSecret=certificate"
+OWN_TLS = "extraEnv[0].name=LIFTBRIDGE_TLS_CERT,extraEnv[0].value=/certificate"
 PLAINTEXT_TOO = f"{TLS},transition.acceptPlaintext=true"
 NEW_SECRET = "clusterSecret.existingSecret=new"
 BOTH_SECRETS = f"{NEW_SECRET},transition.oldSecret=logs-liftbridge-cluster"
 
 
-def change(before, after, revision="new"):
-    """Install the chart with some values, and render an upgrade to others while the pods have `revision`."""
-    objects = [
-        each | {"metadata": each["metadata"] | {"namespace": "data"}}
-        for each in objects_in(run("helm", *TEMPLATE, "--set", before))
-        if each["kind"] in ("StatefulSet", "Secret")
-    ]
-    status = {"currentRevision": revision, "updateRevision": "new"}
-    with kubernetes_api(*(each | {"status": status} for each in objects)) as url:
+def change(before, after):
+    """Render an upgrade to some values. `before` has those of each running pod, the newest ones last."""
+    objects = {}
+    for number, values in enumerate(before):
+        for each in objects_in(run("helm", *TEMPLATE, "--set", values)):
+            each["metadata"]["namespace"] = "data"
+            if each["kind"] in ("StatefulSet", "Secret", "ConfigMap"):
+                objects[each["kind"], each["metadata"]["name"]] = each
+        objects["Pod", number] = {
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": f"logs-liftbridge-{number}", "namespace": "data"},
+            "spec": objects["StatefulSet", "logs-liftbridge"]["spec"]["template"]["spec"],
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+        }
+    with kubernetes_api(*objects.values()) as url:
         command = [program("helm"), *TEMPLATE, "--dry-run=server", "--kube-apiserver", url, "--set", after]
-        return objects, subprocess.run(command, capture_output=True, text=True, check=False)
+        return objects.values(), subprocess.run(command, capture_output=True, text=True, check=False)
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "revision", "advice"),
+    ("before", "after", "advice"),
     [
-        ("replicas=3", TLS, "new", "--set transition.acceptPlaintext=true"),
-        ("replicas=1", TLS, "new", ""),
-        ("replicas=3", f"{TLS},upgradeWhileDown=true", "new", ""),
-        ("replicas=3", PLAINTEXT_TOO, "new", ""),
-        (PLAINTEXT_TOO, TLS, "new", ""),
-        (PLAINTEXT_TOO, TLS, "old", "is not complete"),
-        (PLAINTEXT_TOO, "replicas=3", "old", ""),  # gives up a rollout that is stuck
-        (TLS, "replicas=3", "new", "First upgrade with TLS"),
-        (TLS, PLAINTEXT_TOO, "new", ""),
-        ("replicas=3", NEW_SECRET, "new", "--set transition.oldSecret=logs-liftbridge-cluster"),
-        (BOTH_SECRETS, NEW_SECRET, "new", ""),
-        (BOTH_SECRETS, NEW_SECRET, "old", "is not complete"),
-        (BOTH_SECRETS, "replicas=3", "old", ""),
+        ([PLAIN], TLS, "--set transition.acceptPlaintext=true"),
+        ([PLAIN], "config.tls.cert=c,config.tls.key=k", "--set transition.acceptPlaintext=true"),
+        (["replicas=1"], TLS, "--set transition.acceptPlaintext=true"),
+        (["replicas=1"], f"{TLS},replicas=1", ""),
+        ([PLAIN], f"{TLS},upgradeWhileDown=true", ""),
+        ([PLAIN], PLAINTEXT_TOO, ""),
+        ([PLAIN], f"{TLS},config.transition.accept.plaintext=true", ""),
+        ([OWN_TLS], OWN_TLS, ""),
+        ([PLAINTEXT_TOO], TLS, ""),
+        ([PLAIN, PLAINTEXT_TOO], TLS, "logs-liftbridge-0 has no TLS yet"),
+        ([PLAIN, PLAINTEXT_TOO], PLAIN, ""),
+        ([TLS], PLAINTEXT_TOO, ""),
+        ([TLS, PLAINTEXT_TOO], PLAIN, "logs-liftbridge-0 requires TLS"),
+        ([PLAIN], NEW_SECRET, "--set transition.oldSecret=logs-liftbridge-cluster"),
+        ([PLAIN, BOTH_SECRETS], NEW_SECRET, "logs-liftbridge-0 has another cluster secret"),
+        ([BOTH_SECRETS], NEW_SECRET, ""),
+        ([PLAIN, BOTH_SECRETS], PLAIN, ""),
+        ([NEW_SECRET], BOTH_SECRETS, "there is no Secret logs-liftbridge-cluster"),
+        ([PLAIN], "transition.oldSecret=logs-liftbridge-cluster", "is the current cluster secret"),
     ],
 )
-def test_an_upgrade_skips_no_step_of_a_transition(before, after, revision, advice):
-    _, done = change(before, after, revision)
+def test_an_upgrade_skips_no_step_of_a_transition(before, after, advice):
+    _, done = change(before, after)
     assert bool(done.returncode) == bool(advice) and advice in done.stderr, done.stderr
 
 
 def test_a_new_cluster_secret_keeps_the_old_one_and_the_password_of_the_nats_routes():
     login = "nats.existingSecret=nats-login"
-    before, done = change(login, f"{login},{BOTH_SECRETS}")
+    before, done = change([login], f"{login},{BOTH_SECRETS}")
     old, new = (
         {each["metadata"]["name"]: each["data"] for each in objects if each["kind"] == "Secret"}
         for objects in (before, objects_in(done.stdout))

@@ -60,42 +60,63 @@ A terminating pod stays ready, and counts in readyReplicas, until its probe fail
 {{- end }}
 
 {{/*
-During a rollout, old and new pods need a transport and a cluster secret in common. Otherwise the first new pod never
-becomes ready. If the previous rollout is incomplete, pods with still older settings may be running.
+The new pods need a transport and a cluster secret in common with each pod that is ready now. Otherwise the first new
+pod never becomes ready. The pods themselves are looked up, because the previous rollout may be incomplete.
 */}}
 {{- define "liftbridge.checkTransition" -}}
-{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "liftbridge.name" .) }}
-{{- $pod := (($set.spec).template).spec }}
-{{- if and $pod (gt (int $set.spec.replicas) 1) (not .Values.upgradeWhileDown) }}
+{{- $name := include "liftbridge.name" . }}
 {{- $transition := .Values.transition | default dict }}
-{{- $variables := list }}
-{{- range (first $pod.containers).env }}{{ $variables = append $variables .name }}{{ end }}
-{{- $secrets := dict }}
-{{- range $pod.volumes }}{{ $_ := set $secrets .name (.secret).secretName }}{{ end }}
-{{- $hadTls := has "LIFTBRIDGE_TLS_CERT" $variables }}
-{{- $hadPlaintext := or (not $hadTls) (has "LIFTBRIDGE_TRANSITION_ACCEPT_PLAINTEXT" $variables) }}
-{{- $hasTls := not (empty .Values.tls.existingSecret) }}
-{{- $hasPlaintext := or (not $hasTls) $transition.acceptPlaintext }}
-{{- $hadSecrets := compact (list $secrets.cluster (get $secrets "old-cluster")) }}
-{{- $hasSecrets := compact (list (include "liftbridge.clusterSecret" .) $transition.oldSecret) }}
-{{- $keptSecrets := list }}
-{{- range $hadSecrets }}{{ if has . $hasSecrets }}{{ $keptSecrets = append $keptSecrets . }}{{ end }}{{ end }}
+{{- $secret := include "liftbridge.clusterSecret" . }}
 {{- $manual := "(see docs/operations/security-changes.md)" }}
-{{- if and $hasTls (not $hadTls) (not $hasPlaintext) }}
-{{- fail (printf "servers that require TLS cannot join the running ones. Add --set transition.acceptPlaintext=true, and turn that off in a later upgrade %s" $manual) }}
+{{- if eq $secret ($transition.oldSecret | default "") }}
+{{- fail (printf "transition.oldSecret: %s is the current cluster secret; remove this value, or set clusterSecret.existingSecret to a new one" $secret) }}
 {{- end }}
-{{- if and (not $hasTls) (not $hadPlaintext) }}
-{{- fail (printf "servers without TLS cannot join the running ones. First upgrade with TLS and --set transition.acceptPlaintext=true %s" $manual) }}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if and $set $transition.oldSecret (not (lookup "v1" "Secret" .Release.Namespace $transition.oldSecret)) }}
+{{- fail (printf "transition.oldSecret: there is no Secret %s; name the one that the servers had before" $transition.oldSecret) }}
 {{- end }}
-{{- if not $keptSecrets }}
-{{- fail (printf "servers with another cluster secret cannot join the running ones. Add --set transition.oldSecret=%s, and remove that in a later upgrade. If both Secrets have the same text, use --set upgradeWhileDown=true instead %s" $secrets.cluster $manual) }}
+{{- if and $set (gt (max ($set.spec.replicas | default 0) .Values.replicas) 1) (not .Values.upgradeWhileDown) }}
+{{- $env := .Values.extraEnv | default list }}
+{{- if .Values.tls.existingSecret }}{{ $env = append $env (dict "name" "LIFTBRIDGE_TLS_CERT" "value" "set") }}{{ end }}
+{{- if $transition.acceptPlaintext }}{{ $env = append $env (dict "name" "LIFTBRIDGE_TRANSITION_ACCEPT_PLAINTEXT" "value" true) }}{{ end }}
+{{- $new := include "liftbridge.transports" (dict "env" $env "config" (include "liftbridge.config" .)) }}
+{{- $config := get ((lookup "v1" "ConfigMap" .Release.Namespace $name).data | default dict) "liftbridge.yaml" }}
+{{- range until (int $set.spec.replicas) }}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name .) }}
+{{- $isReady := false }}
+{{- range ($pod.status).conditions }}{{ if and (eq .type "Ready") (eq .status "True") }}{{ $isReady = true }}{{ end }}{{ end }}
+{{- if and $isReady $pod.spec }}
+{{- $old := include "liftbridge.transports" (dict "env" (first $pod.spec.containers).env "config" $config) }}
+{{- if and (eq $old "plaintext") (eq $new "tls") }}
+{{- fail (printf "%s has no TLS yet, so servers that require it could not join. First complete a rollout with --set transition.acceptPlaintext=true %s" $pod.metadata.name $manual) }}
 {{- end }}
-{{- $dropsOldSecret := and (get $secrets "old-cluster") (not (has (get $secrets "old-cluster") $hasSecrets)) }}
-{{- $isRolling := ne (toString ($set.status).currentRevision) (toString ($set.status).updateRevision) }}
-{{- if and $isRolling (or $dropsOldSecret (and $hadPlaintext (not $hasPlaintext))) }}
-{{- fail (printf "the rollout that began the transition is not complete. Wait for it with: kubectl rollout status statefulset/%s" (include "liftbridge.name" .)) }}
+{{- if and (eq $old "tls") (eq $new "plaintext") }}
+{{- fail (printf "%s requires TLS, so servers without it could not join. First complete a rollout with TLS and --set transition.acceptPlaintext=true %s" $pod.metadata.name $manual) }}
+{{- end }}
+{{- $mounted := dict }}
+{{- range $pod.spec.volumes }}{{ $_ := set $mounted .name (.secret).secretName }}{{ end }}
+{{- $shared := false }}
+{{- range $had := compact (list $mounted.cluster (get $mounted "old-cluster")) }}
+{{- range $has := compact (list $secret $transition.oldSecret) }}
+{{- $text := ((lookup "v1" "Secret" $.Release.Namespace $has).data).secret }}
+{{- if or (eq $had $has) (and $text (eq $text (((lookup "v1" "Secret" $.Release.Namespace $had).data).secret | default ""))) }}{{ $shared = true }}{{ end }}
 {{- end }}
 {{- end }}
+{{- if not $shared }}
+{{- fail (printf "%s has another cluster secret, so the new servers could not join. First complete a rollout with --set transition.oldSecret=%s %s" $pod.metadata.name $mounted.cluster $manual) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* What a server with these variables (`env`) and this file (`config`) accepts: plaintext, tls or both. */}}
+{{- define "liftbridge.transports" -}}
+{{- $settings := fromYaml .config }}
+{{- range .env }}{{ $_ := set $settings (trimPrefix "LIFTBRIDGE_" .name | replace "_" "." | lower) (.value | default .valueFrom) }}{{ end }}
+{{- if not (get $settings "tls.cert") }}plaintext
+{{- else if eq (toString (get $settings "transition.accept.plaintext") | lower) "true" }}both
+{{- else }}tls{{ end }}
 {{- end }}
 
 {{- define "liftbridge.labels" -}}
@@ -189,15 +210,15 @@ tolerations: {{- include "liftbridge.withTexts" . | nindent 2 }}
 {{- end }}
 
 {{/*
-The password by which the NATS servers know each other, where they ask everybody for a login. It first follows from
-the cluster's secret, and is kept when that changes, because NATS servers with different passwords lose their routes. Tools that render the chart without a cluster cannot read that one; then
-only the network policy keeps other NATS servers out.
+The password by which the NATS servers know each other, where they ask everybody for a login. It is generated once,
+because NATS servers with different passwords lose their routes. Tools that render the chart without a cluster can
+read neither it nor your cluster secret; then only the network policy keeps other NATS servers out.
 */}}
 {{- define "liftbridge.natsRoutesPassword" -}}
 {{- if and .Values.nats.existingSecret (gt (int .Values.nats.replicas) 1) }}
 {{- $present := lookup "v1" "Secret" .Release.Namespace (printf "%s-routes" (include "liftbridge.natsName" .)) }}
 {{- if $present }}{{ $present.data.password | b64dec }}
-{{- else }}{{ with include "liftbridge.clusterSecretText" . }}{{ printf "NATS routes %s" . | sha256sum }}{{ end }}{{ end }}
+{{- else if include "liftbridge.clusterSecretText" . }}{{ randAlphaNum 48 | sha256sum }}{{ end }}
 {{- end }}
 {{- end }}
 

@@ -35,11 +35,13 @@ from liftbridge.broker.cluster.safeguards.former_members import FormerMemberGuar
 from liftbridge.broker.cluster.safeguards.level_survey import LevelSurvey
 from liftbridge.broker.cluster.safeguards.lost_replicas import finish_loss_report, lost_replicas
 from liftbridge.broker.cluster.safeguards.namespace_conflicts import NamespaceConflictDetector
+from liftbridge.broker.cluster.safeguards.own_certificate import check_own_certificate
 from liftbridge.broker.cluster.safeguards.revision_exchange import REVISION, DataDirRevisionBroadcaster
 from liftbridge.broker.cluster.startup import ClusterStartup
 from liftbridge.broker.config.shared_settings import differences, shared_settings
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.connections.transition import ACCEPT_NO_SECRET, OLD_SECRET
 from liftbridge.broker.datadir.boot_marker import boot_id
 from liftbridge.broker.datadir.manifest import store_manifest
 from liftbridge.broker.metadata.controller import MetadataController
@@ -90,6 +92,7 @@ class ClusterMember:
         self._data = data = services.data
         connections = services[ConnectionService]
         self._addresses = connections.addresses
+        self._access = services[AccessControlService]
         self._incarnation = uuid.uuid4()
         self.health = ServerHealth()
         self.refill = ""
@@ -128,7 +131,7 @@ class ClusterMember:
             PeerLinkManager,
             security=LinkSecurity(
                 secrets,
-                services[AccessControlService].peer_tls,
+                self._access.peer_tls,
                 or_plaintext=config.transition.accept_plaintext,
             ),
             answer=self.requests.dispatch,
@@ -199,13 +202,14 @@ class ClusterMember:
             return self._startup.search.reason
         if self._heartbeats.active:
             return ""
-        # Until its metadata is applied, a server may know the others only from their announcements.
-        strangers = {
-            each.server_id: each.secret_mismatch
-            for each in self._discovery.strangers.values()
-            if each.cluster_id == self._data.cluster_id and each.server_id not in self.peers.linked
-        }
-        if mismatches := strangers | self.mismatches:
+        mismatches = self.mismatches
+        if not self._address_book.anybody():  # its metadata is not applied yet, so it connects to nobody
+            strangers = self._discovery.strangers.values()
+            own = self._data.cluster_id
+            mismatches = {
+                each.server_id: each.secret_mismatch for each in strangers if each.cluster_id == own
+            }
+        if mismatches:
             server_id = min(mismatches)
             return f"there is no link to {server_id}: {mismatches[server_id]}"
         if missing := sorted({*self._address_book.anybody()} - {*self.peers.linked}):
@@ -231,6 +235,9 @@ class ClusterMember:
         await self._former_members.refuse_if_dismissed()
         await self._duplicates.claim()
         self._controller = await self._startup.open_metadata()
+        core = self._controller.consensus.core
+        if core.members.voters | core.members.learners != {core.node_id}:
+            check_own_certificate(self._config, self._access, [host for host, _ in self._addresses.servers])
         self._address_book.state = self._former_members.state = self._controller.state
         self.refill = await trio.to_thread.run_sync(expected_refill, self._data)
         streams = tuple(self._controller.state.streams.values())
@@ -418,16 +425,21 @@ class ClusterMember:
 
     @property
     def mismatches(self) -> dict[str, str]:
-        """The servers whose security settings do not fit those of this one, with the reasons and remedies."""
+        """The servers that have no link because of their security settings, with the reasons and remedies."""
         return {
             server_id: str(failure)
             for server_id, failure in self.peers.unreachable.items()
-            if isinstance(failure, HandshakeError) and failure.is_mismatch
+            if isinstance(failure, HandshakeError)
+            and failure.is_mismatch
+            and server_id not in self.peers.linked
         }
 
     def notices(self) -> Iterator[str]:
-        """Yield the settings that differ among the linked servers, and the new servers that cannot join."""
-        linked = filter(None, map(self.peers.identity_on_link, self.peers.linked))
+        """Yield the secrets and settings in which linked servers differ, and new servers that cannot join."""
+        linked = list(filter(None, map(self.peers.identity_on_link, self.peers.linked)))
+        key = ACCEPT_NO_SECRET if self._config.transition.accept_no_secret else OLD_SECRET
+        for server_id in sorted(each.server_id for each in linked if each.has_old_secret):
+            yield f"{key} is needed by {server_id}, which has not got the same clustering.secret yet"
         settings = {each.server_id: each.settings for each in linked}
         yield from differences({**settings, self._data.server_id: self._shared_settings})
         yield from self._discovery.refused_applicants()

@@ -216,9 +216,7 @@ class ServerDiscovery:
         self._asked = trio.Event()
         self._listens = False
         self._strangers: dict[str, ServerAnnouncement] = {}
-        self._applicants: dict[
-            str, tuple[float, str]
-        ] = {}  # when each was last heard, and why it cannot join
+        self._applicants: dict[str, tuple[float, str]] = {}  # when last heard, and why it cannot join
         self._changed = trio.Event()
         self._logged: set[str] = set()  # the warnings about other servers that were already logged
 

@@ -106,9 +106,6 @@ class ClusterService(BaseServerService):
         mismatches = self.cluster.mismatches
         for broker, reason in mismatches.items():
             yield ServerProblem("link_refused", f"there is no link to {broker}: {reason}", peer=broker)
-        if self._lacks_authentication():
-            text = "with TLS, servers accept each other only if they have a secret or client certificates"
-            yield ServerProblem("link_refused", text, "set clustering.secret or tls.client.auth.enabled")
         for broker, reason in self.cluster.unreachable.items():
             if broker in mismatches:
                 continue
@@ -123,13 +120,6 @@ class ClusterService(BaseServerService):
                     f"then calls go through {relay}, but replication does not"
                 )
             yield ServerProblem("unreachable", text, advice, peer=broker)
-
-    def _lacks_authentication(self) -> bool:
-        """Return whether no server can open a link to this one over TLS, although there are others."""
-        tls = self._config.tls
-        if not self._is_open or not tls.enabled or tls.client_auth_enabled or self._config.clustering.secret:
-            return False
-        return bool(self.cluster.peers.linked or self.cluster.unlinked())
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         if not self._is_open:

@@ -224,8 +224,13 @@ def _check_transition(config: ServerConfig, *, tokens: bool) -> None:
         )
     if transition.accept_plaintext and tokens and not is_loopback(config.bind_address[0]):
         raise ConfigError(
-            "transition.accept.plaintext would let tokens cross the network in plain text; finish the "
-            "transition to TLS before you set tls.client.authz.tokens"
+            "transition.accept.plaintext would let tokens cross the network in plain text; remove "
+            "tls.client.authz.tokens for as long as that key is set"
+        )
+    if transition.accept_no_certificate and tokens:
+        raise ConfigError(
+            "transition.accept.no.certificate has no effect, because certificates are optional with "
+            "tls.client.authz.tokens; remove it"
         )
 
 

@@ -15,6 +15,7 @@ from datetime import timedelta
 import xxhash
 
 from liftbridge.broker.config.keys import ServerConfig
+from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.util.formatting import duration_text
 from liftbridge.util.printable import printable
 
@@ -35,6 +36,7 @@ def shared_settings(config: ServerConfig) -> dict[str, str]:
         "cursors.stream.partitions": config.cursors.stream_partitions,
         "cursors.stream.replication.factor": config.cursors.stream_replication_factor,
         "external.addresses": external or "unset",
+        MASTER_KEY_VARIABLE: "unset" if config.keyring is None else "set",
         "mirrors.sources.file": "unset" if config.mirrors.sources_file is None else "set",
         "streams.encryption": config.streams.encryption,
         "tls.client.auth.enabled": config.tls.client_auth_enabled,
@@ -54,7 +56,7 @@ def differences(by_server: Mapping[str, Mapping[str, str]]) -> Iterator[str]:
     for key, values in sorted(servers_by_value.items()):
         if len(values) > 1:
             listed = " but ".join(f"{value} on {', '.join(servers)}" for value, servers in values.items())
-            yield printable(f"{key} is {listed}; give all servers the same value")
+            yield printable(f"{key} is {listed}; make it the same on all servers")
 
 
 def _text(value: object) -> str:

@@ -28,6 +28,7 @@ from liftbridge.broker.connections.own_addresses import AdvertisedAddresses, fin
 from liftbridge.broker.connections.port import limits_of, listen
 from liftbridge.broker.connections.transition import (
     add_transition_metrics,
+    tolerated_weaknesses,
     transition_notices,
     transition_warnings,
 )
@@ -38,7 +39,6 @@ from liftbridge.net.nats.embedded import EmbeddedNats
 from liftbridge.net.nats.transport import NatsCredentials, without_secrets
 from liftbridge.net.poller import allow_spinning
 from liftbridge.net.rpc import HealthServicer, RpcServer
-from liftbridge.net.rpc.tls_handshake import Weakness
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -128,15 +128,11 @@ class ConnectionService(BaseServerService):
         self.streams.warns_if_outdated = True
         self.gaps = DeliveryGapTracker()
         self.health = HealthServicer(lambda: not services.unready())
-        weaknesses = {
-            Weakness.PLAINTEXT: config.transition.accept_plaintext,
-            Weakness.NO_CERTIFICATE: config.transition.accept_no_certificate,
-        }
         self.rpc = RpcServer(
             [self.health],
             limits=limits_of(config),
             ssl_context=self._access.server_tls,
-            tolerated=[each for each, is_accepted in weaknesses.items() if is_accepted],
+            tolerated=tolerated_weaknesses(config),
             read_cycle=services.read_cycle,
             starting=True,
         )

@@ -19,6 +19,8 @@ from liftbridge.util.prometheus import MetricFamilies
 _MAX_LISTED_HOSTS = 5
 _PLAINTEXT = "transition.accept.plaintext"
 _NO_CERTIFICATE = "transition.accept.no.certificate"
+ACCEPT_NO_SECRET = "transition.accept.no.secret"  # noqa: S105  # the name of a key
+OLD_SECRET = "transition.old.secret"  # noqa: S105
 _KEYS = {Weakness.PLAINTEXT: _PLAINTEXT, Weakness.NO_CERTIFICATE: _NO_CERTIFICATE}
 
 
@@ -28,16 +30,20 @@ def _accepted(config: ServerConfig) -> dict[str, str]:
     keys = (
         (_PLAINTEXT, transition.accept_plaintext, "connections without TLS"),
         (_NO_CERTIFICATE, transition.accept_no_certificate, "clients without a certificate"),
-        ("transition.accept.no.secret", transition.accept_no_secret, "servers without the cluster secret"),
-        ("transition.old.secret", transition.old_secret, "servers with the old cluster secret"),
+        (ACCEPT_NO_SECRET, transition.accept_no_secret, "servers without the cluster secret"),
+        (OLD_SECRET, transition.old_secret, "servers with the old cluster secret"),
     )
     return {key: what for key, is_set, what in keys if is_set}
+
+
+def tolerated_weaknesses(config: ServerConfig) -> list[Weakness]:
+    return [weakness for weakness, key in _KEYS.items() if key in _accepted(config)]
 
 
 def transition_warnings(config: ServerConfig) -> Iterator[str]:
     """Yield a sentence for each key in effect."""
     for key, what in _accepted(config).items():
-        yield f"{what} are still accepted; remove {key} to finish the transition"
+        yield f"{what} are still accepted; remove {key} when nothing needs it"
 
 
 def transition_notices(config: ServerConfig, rpc: RpcServer) -> Iterator[str]:

@@ -77,15 +77,15 @@ class ClusterSecrets:
     def mismatch(self, own_id: str, other_id: str, message: _Signed) -> str:
         """Explain why `verify` has rejected a message. The text is the same for readers on both servers."""
         if self.current and (message.proof or message.new_proof):
-            return (
-                f"{other_id} has another clustering.secret than {own_id}: give all servers the same one. To "
-                "change it by rolling restarts, give the previous one as transition.old.secret"
-            )
-        has, lacks = (own_id, other_id) if self.current else (other_id, own_id)
-        return (
-            f"{has} has a clustering.secret and {lacks} has none: give all servers the same one. To add it "
-            f"by rolling restarts, set transition.accept.no.secret on {has}"
-        )
+            difference = f"{other_id} has another clustering.secret than {own_id}"
+            step = "To change it by rolling restarts, give the previous one as transition.old.secret"
+        else:
+            has, lacks = (own_id, other_id) if self.current else (other_id, own_id)
+            difference = f"{has} has a clustering.secret and {lacks} has none"
+            step = f"To add it by rolling restarts, set transition.accept.no.secret on {has}"
+        if self.old is not None or message.new_proof:
+            step = "Finish one transition on all servers before you begin the next"
+        return f"{difference}: give all servers the same one. {step}"
 
 
 def _proof(secret: bytes, data: bytes) -> bytes:

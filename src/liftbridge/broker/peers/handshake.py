@@ -16,6 +16,7 @@ links without it are accepted.
 Invariants:
 - Nothing from the other side is used before its proof is verified, except to abort the handshake and, in the
   case of its id, to look up its last known data directory revision.
+- The settings that come with a proof are not confidential, and no proof covers them. They are only reported.
 - A nonce has 32 random bytes and is used once, so a proof cannot be replayed.
 """
 
@@ -94,7 +95,7 @@ class LinkHandshake:
         await self._prove(_CONNECTS, self._secrets)
         settings = await self._check(_ANSWERS, expected_id)
         self._compare(other, self._revision, self._known_revision)
-        return other and replace(other, settings=settings)
+        return self._completed(other, settings)
 
     async def ask_claim(self, expected_id: str) -> ServerIdentity | None:
         """Return the unverified identity that the other server claims, and end the handshake
@@ -183,7 +184,12 @@ class LinkHandshake:
                 LinkRefusalReason.SERVER, f"this is server {self._own.server_id}, not {hello.wanted}"
             )
         self._compare(other, hello.revision, hello.known_revision)
-        return other and replace(other, settings=settings)
+        return self._completed(other, settings)
+
+    def _completed(self, other: ServerIdentity | None, settings: Mapping[str, str]) -> ServerIdentity | None:
+        """Add to an identity what the proof of its server has shown."""
+        is_old = self.proven_secret != self._secrets.current
+        return other and replace(other, settings=settings, has_old_secret=is_old)
 
     def _compare(self, other: ServerIdentity | None, revision: int, known: int) -> None:
         """Check that this server's data directory was not restored from an old copy, and record the other
@@ -217,11 +223,11 @@ class LinkHandshake:
     def _covered(self, side: bytes) -> bytes:
         return _CONTEXT + side + b"\0" + self._transcript
 
-    async def _prove(self, side: bytes, proven: ClusterSecrets) -> None:
+    async def _prove(self, side: bytes, offered: ClusterSecrets) -> None:
         message = internal_pb2.PeerProof()
         if self._own is not None and self._purpose is PeerLinkKind.CONTROL:
             message.settings.update(self._own.settings)
-        proven.sign(message, lambda _: self._covered(side))
+        offered.sign(message, lambda _: self._covered(side))
         await self._messages.send_one(message.SerializeToString(deterministic=True))
 
     async def _check(self, side: bytes, server_id: str) -> Mapping[str, str]:

@@ -20,6 +20,7 @@ class ServerIdentity:
         feature_level: the level in effect according to its metadata. None for a release before 0.9.0.
         link_level: the `LEVEL` that it has announced in a handshake (`handshake.py`).
         settings: its values of the settings that servers should share. Empty for a release before 0.9.0.
+        has_old_secret: whether it has proven only what this server accepts during a transition.
     """
 
     server_id: str
@@ -30,6 +31,7 @@ class ServerIdentity:
     feature_level: int | None = field(default=None, compare=False)
     link_level: int = field(default=0, compare=False)
     settings: Mapping[str, str] = field(default_factory=dict, compare=False)
+    has_old_secret: bool = field(default=False, compare=False)
 
     @property
     def interleaves_bulk(self) -> bool:

@@ -283,7 +283,7 @@ class RpcServer:
         if weakness not in self._tolerated or (transport.session and transport.session.getpeercert()):
             yield
             return
-        host = peer.partition(":")[2].rpartition(":")[0]
+        host = client_address(peer).partition(":")[2]
         if self._tls_problems.is_new(f"{host} {weakness.name}"):
             logger.warning("%s connects without %s, which only the transition allows", host, weakness.value)
         hosts = self.weak_connections[weakness]

@@ -6,5 +6,6 @@
   then updates. `metadata_replacement.py` replaces damaged metadata.
 - `minimum_level.py` refuses to run beside releases that are too old, which `level_survey.py` finds, and
   upgrades their cluster once it is stopped.
+- `own_certificate.py` refuses a certificate with which a transition to TLS would split the cluster.
 - `lost_replicas.py` finds the replicas whose loss the registration has to report.
 """
