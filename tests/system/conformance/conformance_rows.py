@@ -212,7 +212,8 @@ PUBLISHING = _area(
         "Partitioners",
         "1.0",
         "by key, round robin, custom",
-        "part of clients: `tests/client/publish/test_client_partitioners.py`; the partition -2 lets the "
+        "part of clients: `tests/client/publish/test_client_partitioners.py`; `RoundRobin` begins at a "
+        "random partition, where go-liftbridge begins at 0; the partition -2 lets the "
         "server [choose by key](../guides/publish.md#partitioning), where the original has "
         "`NOT_FOUND`; a [keyed stream](../guides/keyed-streams.md#keys-and-partitions) routes partition 0 by "
         "key, and refuses other wrong partitions",
