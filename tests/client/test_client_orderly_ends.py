@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import textwrap
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import anyio
 import pytest
@@ -13,7 +14,6 @@ from client_support import both_backends, run, set_options
 from forked_programs import program
 from harness import Server
 from queue_support import GROUP, filled
-from relay import Relay
 
 import liftbridge.client as lc
 from liftbridge.client import sync
@@ -27,18 +27,6 @@ SHORT_TIMEOUTS = {"timeout": 0.3, "retry_timeout": 0.3}
 def server(tmp_path_factory):
     with Server(tmp_path_factory.mktemp("server") / "server", {"cursors.stream.partitions": 1}) as running:
         yield running
-
-
-@pytest.fixture(scope="module")
-def plain(server):
-    with sync.connect(server.address) as connected:
-        yield connected
-
-
-@pytest.fixture
-def relay(server):
-    with Relay(server.address) as relaying:
-        yield relaying
 
 
 @pytest.fixture
@@ -228,6 +216,19 @@ publisher = client.publisher(stream).__enter__()
 wait_for_test()
 publisher.send_batch([b"row"] * {COUNT})
 """
+FORKED_CHILD = f"""
+import multiprocessing
+test_input = os.dup(0)
+
+def main():
+    global client, publisher
+    sys.stdin = open(test_input)  # multiprocessing has closed the original
+{textwrap.indent(NEVER_CLOSED, "    ")}
+child = multiprocessing.get_context("fork").Process(target=main)
+child.start()
+child.join()
+sys.exit(child.exitcode)
+"""
 SIGTERM = "signal.raise_signal(signal.SIGTERM)"
 PUBLISHERS = {
     "asyncio-exit": ASYNCHRONOUS.format(end="sys.exit(0)", run="asyncio.run(main())"),
@@ -236,6 +237,7 @@ PUBLISHERS = {
     "synchronous-sigterm": SYNCHRONOUS.format(end=SIGTERM),
     "interpreter-ends": NEVER_CLOSED,
     "garbage-collected": f"def main():{textwrap.indent(NEVER_CLOSED, '    ')}main()",
+    "forked-child": FORKED_CHILD,
 }
 OPEN_MEMBER = """
 client = sync.connect(address, options=options)
@@ -277,6 +279,23 @@ async def main():
 asyncio.run(main())
 """
 
+# Python 3.10 has no handler for SIGINT in `asyncio.run`, and neither has this program.
+MEMBER_IN_A_LOOP_THAT_ENDS = """
+async def main():
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    async with lc.connect(address) as client:
+        block = client.consumer(stream, streams=[stream], start="earliest", checkpoint_interval=0)
+        async with block as member:
+            await anext(member), await anext(member)
+            wait_for_test()
+            asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGTERM)
+            await anyio.sleep_forever()
+try:
+    asyncio.run(main())
+except KeyboardInterrupt:
+    pass
+"""
+
 
 def run_to_end(code, address, stream, *, cut=None):
     """Run a program. If `cut` is a relay, the servers become unreachable before the program's last work."""
@@ -305,7 +324,7 @@ def test_program_stores_its_messages(server, plain, stream, ending):
 def test_program_that_cannot_store_its_messages_fails(relay, stream, ending):
     skip_if_asyncio_cancels_all_tasks(ending)
     done = run_to_end(PUBLISHERS[ending], relay.address, stream, cut=relay)
-    assert done.status == (120 if ending in ("interpreter-ends", "garbage-collected") else 1)
+    assert done.status == (120 if ending in ("interpreter-ends", "garbage-collected", "forked-child") else 1)
 
 
 def test_publisher_reconnects_to_a_host_name_while_the_interpreter_exits(relay, plain, stream):
@@ -320,6 +339,12 @@ def test_publisher_reconnects_to_a_host_name_while_the_interpreter_exits(relay, 
 
 def test_event_loop_that_ends_under_a_publisher_fails_the_program(server, stream):
     done = run_to_end(EXIT_IN_ANOTHER_TASK, server.address, stream)
+    assert done.status == 120
+    assert "the event loop ended" in done.err
+
+
+def test_sigterm_that_ends_the_event_loop_under_a_member_fails_the_program(server, plain):
+    done = run_to_end(MEMBER_IN_A_LOOP_THAT_ENDS, server.address, filled(plain, 5))
     assert done.status == 120
     assert "the event loop ended" in done.err
 
@@ -363,12 +388,18 @@ def test_member_stores_no_position_when_a_publisher_fails_as_the_client_closes(s
         assert next(messages).offset == 0
 
 
-def test_member_that_waits_while_the_client_closes_does_not_seem_to_be_at_its_end(server, stream):
+@pytest.mark.parametrize("publisher_fails", [False, True])
+def test_member_that_waits_while_the_client_closes_gets_an_error(server, plain, stream, publisher_fails):
     client = sync.connect(server.address)
+    if publisher_fails:
+        plain.set_readonly(output := filled(plain))
+        publisher = client.publisher(output)
+        publisher.__enter__().send(b"row")
     member = client.consumer(stream, streams=[stream])
     messages = member.__enter__()
     with ThreadPoolExecutor(1) as pool:
         batch = pool.submit(messages.batch)
         until(lambda: messages._original._inbox._program_waits)
-        client.close()
+        with pytest.raises(lc.PartitionReadonlyError) if publisher_fails else nullcontext():
+            client.close()
         assert isinstance(batch.exception(), lc.ClientClosedError)

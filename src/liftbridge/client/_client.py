@@ -800,7 +800,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 program's own task or thread, when it requests messages.
             handover_timeout: Seconds that this member has to finish with a revoked partition, at least 1.
             stop: With "latest", iteration ends when this member has read its partitions up to where they
-                ended before it joined. Other members of the group may still have unread messages.
+                ended before it joined. Other members of the group may still have unread messages. Instead
+                of waiting for the end of an outage, iteration then fails after `Options.retry_timeout`.
 
         Raises:
             NotFoundError: One of the streams does not exist.
@@ -861,9 +862,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             consumer._warn_after_error()
             raise
         finally:
-            if not self._open_blocks.has_lost_messages:
-                with anyio.CancelScope(shield=True):
-                    await consumer.leave(must_store=must_store)
+            with anyio.CancelScope(shield=True):
+                await consumer.leave(must_store=must_store)
 
     # -- cursors ---------------------------------------------------------------------------------------
 
@@ -903,6 +903,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         timeout: float | None = None,
     ) -> None:
         """Store a cursor. `instance` identifies the calling consumer group member, if there is one."""
+        if instance:
+            await self._open_blocks.wait_until_positions_may_be_stored()
         request = api_pb2.SetCursorRequest(
             stream=stream,
             partition=partition,

@@ -87,13 +87,8 @@ async def subscribe_as_member(options: argparse.Namespace, client: lc.Client, ou
     start = _start_of_group(options)
     filters = SubscribeCommandFilter(options)
     handler = _BatchHandler(options, filters, output)
-    # This fails if the stream is missing, whereas the group would wait for it.
-    partitions = (await client.stream(options.stream)).partitions
-    if options.exec is None and output.is_pipe():
-        output.note(
-            "messages count as handled once they are in the pipe, even if they are never read; "
-            "--exec PROGRAM commits them only after the program has succeeded"
-        )
+    if options.stop is None:
+        await client.stream(options.stream)  # fails if it is missing; a member without a stop would wait
     async with client.consumer(
         options.group,
         streams=[options.stream],
@@ -103,10 +98,16 @@ async def subscribe_as_member(options: argparse.Namespace, client: lc.Client, ou
         keys=filters.keys,
         headers=filters.headers,
     ) as consumer:
+        if options.exec is None and output.is_pipe():
+            output.note(
+                "messages count as handled once they are in the pipe, even if they are never read; "
+                "--exec PROGRAM commits them only after the program has succeeded"
+            )
         feeder = None if options.exec is None else ProgramFeeder(options, client, consumer, output.note)
         await handler.consume(consumer, feeder)
         assigned = consumer.assignments.get(options.stream, ())
-    if options.stop is not None and handler.is_at_end and (others := partitions.keys() - assigned):
+    partitions = consumer._partitions_at_start(options.stream) if consumer.at_stop else set()
+    if others := partitions.difference(assigned):
         output.note(
             f"other members of the group have {len(others)} of the {len(partitions)} partitions, "
             "which may have unhandled messages; `liftbridge group describe` shows them"

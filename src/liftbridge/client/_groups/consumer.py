@@ -106,6 +106,7 @@ class Consumer:
         self._window = WorkWindow()
         self._last_batch = 0, 0.0  # its length, and when it was returned
         self._ended = False
+        self._is_at_stop = False
         self._closed = False
         self._is_client_closing = False
         self._stopped = anyio.Event()
@@ -124,6 +125,11 @@ class Consumer:
             granted -= {key for key, owned in self._driver.member.owned.items() if owned.revoked}
         entries = encode_assignments(sorted(granted))
         return {entry.stream: tuple(entry.partitions) for entry in entries}
+
+    @property
+    def at_stop(self) -> bool:
+        """Whether the last request for messages returned none because the member has reached its `stop`."""
+        return self._is_at_stop
 
     @property
     def missing(self) -> int:
@@ -178,7 +184,8 @@ class Consumer:
             timeout: Seconds after which the call returns what it has, which may be nothing.
 
         Returns:
-            The messages. The list is empty only after the `timeout`, or at the consumer's `stop`.
+            The messages. The list is empty after the `timeout`, also if the servers are unreachable, and at
+            the consumer's `stop`, where `at_stop` becomes true.
 
         Raises:
             LiftbridgeError: The same errors as iteration.
@@ -202,6 +209,11 @@ class Consumer:
         """
         committed = self._inbox.commit() if self._in_batches or not self._inbox.automatic else []
         await self._driver.checkpoint(committed)
+
+    def _partitions_at_start(self, stream: str) -> set[int]:
+        """Return the partitions that a stream had when this member, which has a stop, fetched their ends."""
+        assert self._settings.ends is not None
+        return set(self._settings.ends[stream].by_partition)
 
     def _retry_later(self, message: Message, delay: float) -> None:
         """Give back a message of the current batch and the later ones of its partition, for `delay` seconds.
@@ -236,6 +248,7 @@ class Consumer:
         driver = self._driver
         now = self._settings.router.tasks.now
         deadline = until
+        self._is_at_stop = False
         size = most or (MAX_BATCH_RECORDS if max_wait else self._adapt_batch_size())
         inbox.request(size)
         if self._time_slice.expired():
@@ -250,7 +263,8 @@ class Consumer:
                 if driver.failure is not None and (self._ended or not inbox.count):
                     self._running.cancel()  # so that it expires even if the program stays in the block
                     raise driver.failure
-                if self._ended or driver.has_finished:
+                self._is_at_stop = driver.has_finished
+                if self._ended or self._is_at_stop:
                     return []
                 if until == math.inf:  # only a timeout pays for a cancel scope
                     await inbox.wait_for_change()
@@ -305,14 +319,14 @@ class Consumer:
         Errors are logged. With `must_store`, an error that has left positions unstored is also raised.
         """
         self._closed = True
-        await self._driver.leave_finally(must_store=must_store)
+        await self._driver.leave(must_store=must_store)
 
     async def _finish(self) -> None:
         """Stop reading and leave, because the client closes while the block is open."""
         self._is_client_closing = True
         self._running.cancel()  # otherwise the next heartbeat would join the group again
         await self._stopped.wait()
-        await self._driver.leave_finally(must_store=True)
+        await self._driver.leave(must_store=True)
 
     async def run(self) -> None:
         """Send heartbeats and read partitions until cancelled. `Client.consumer` runs this."""
@@ -336,6 +350,8 @@ class Consumer:
     def _warn_after_error(self) -> None:
         """Warn a program that seems to expect that an error stores no positions."""
         if self._settings.checkpoint_interval or self._in_batches or not self._inbox.automatic:
+            return
+        if self._is_client_closing:  # the exception is only how the client ends the block
             return
         if any(owned.position.is_newer for owned in self._driver.member.owned.values()):
             logger.warning(

@@ -21,6 +21,8 @@ from liftbridge.client._groups.membership import GroupMembershipClient
 from liftbridge.client._groups.reader import PartitionReader
 from liftbridge.client._groups.settings import MemberSettings
 from liftbridge.client._util.background import protected
+from liftbridge.client._util.exit_status import fail_at_exit
+from liftbridge.client._util.partition_order import in_order_of_reader
 from liftbridge.client.errors import (
     ConsumerFencedError,
     ConsumerReplacedError,
@@ -67,7 +69,8 @@ class MemberDriver(MemberLoop[RpcError]):
         self.begun = anyio.Event()
         self._starts_at_end = start.position in (api_pb2.NEW_ONLY, api_pb2.LATEST)
         self._has_stopped = False
-        self._leave_error: LiftbridgeError | None = None  # why `leave` could not store the positions
+        self._leave_deadline = math.inf  # shared by the closing client and the exit of the block
+        self._failing_since: dict[tuple[str, int] | None, float] = {}  # by partition; None is the heartbeats
         self._seen_steps = -1  # the last value of `Inbox.steps`
         self._blocked_deadline = math.inf
 
@@ -115,45 +118,55 @@ class MemberDriver(MemberLoop[RpcError]):
             self.begun.set()
             self._inbox.on_change()
 
-    async def leave(self, cause: str = "") -> None:
-        """Store the final positions, and leave the group. Errors are logged."""
-        if isinstance(self.failure, ConsumerFencedError) or self.membership.has_left:
+    async def leave(self, *, must_store: bool) -> None:
+        """Store the final positions and leave the group, within `Options.timeout`.
+
+        Errors are logged. With `must_store`, one that has left positions unstored is also raised, unless the
+        group has given the partition to another member or the stream is gone.
+        """
+        if not self._is_member:
             return
         settings = self._settings
+        text = (
+            f"consumer {settings.consumer} could not store its last positions in "
+            f"{settings.options.timeout:g} s, so group {settings.group} will repeat messages "
+            "(see `liftbridge cluster status`)"
+        )
+        error: LiftbridgeError | None = None
+        if any(owned.needs_storing for owned in self.member.owned.values()):
+            error = UnavailableError.of(Reason.UNAVAILABLE, text, may_have_run=True)  # if the time runs out
+        self._leave_deadline = min(self._leave_deadline, self._now() + settings.options.timeout)
+        with anyio.CancelScope(deadline=self._leave_deadline):
+            error = await self._store_final_positions()
+            await self._leave_group()
+        if must_store and error is not None and not (_is_fenced(error) or isinstance(error, NotFoundError)):
+            if not settings.router.tasks.loop_has_ended:
+                raise error
+            # A loop that ends discards exceptions.
+            fail_at_exit(f"the event loop ended before consumer {settings.consumer} had stored its positions")
+
+    @property
+    def _is_member(self) -> bool:
+        return not (isinstance(self.failure, ConsumerFencedError) or self.membership.has_left)
+
+    async def _store_final_positions(self) -> LiftbridgeError | None:
+        """Store all positions. Log and return the first error."""
         try:
             await self.checkpoint()
         except LiftbridgeError as error:
-            self._leave_error = error
-            logger.warning("consumer %s: the last positions are not stored: %s", settings.consumer, error)
+            logger.warning("consumer %s: the last positions are not stored: %s", self.member.consumer, error)
+            return error
+        return None
+
+    async def _leave_group(self, cause: str = "") -> None:
+        """Leave the group. An error is only logged, because the member then expires."""
+        member = self.member
         if not self._has_stopped:
-            self.member.lose_all()  # the program may still request messages
+            member.lose_all()  # the program may still request messages
         try:
             await self.membership.leave(cause)
         except LiftbridgeError as error:
-            logger.warning("consumer %s: cannot leave group %s: %s", settings.consumer, settings.group, error)
-
-    async def leave_finally(self, *, must_store: bool) -> None:
-        """Leave within `Options.timeout`. With `must_store`, raise if the positions could not be stored.
-
-        It is no error if the group has given a partition to another member, or if the stream is gone.
-        """
-        if isinstance(self.failure, ConsumerFencedError) or self.membership.has_left:
-            return
-        settings = self._settings
-        unstored = [owned for owned in self.member.owned.values() if owned.needs_storing]
-        self._leave_error = None
-        with anyio.move_on_after(settings.options.timeout) as limit:
-            await self.leave()
-        error = self._leave_error
-        if error is None and limit.cancelled_caught and any(owned.position.is_newer for owned in unstored):
-            text = (
-                f"consumer {settings.consumer} could not store its last positions in "
-                f"{settings.options.timeout:g} s, so group {settings.group} will repeat messages "
-                "(see `liftbridge cluster status`)"
-            )
-            error = UnavailableError.of(Reason.UNAVAILABLE, text, may_have_run=True)
-        if must_store and error is not None and not (_is_fenced(error) or isinstance(error, NotFoundError)):
-            raise error
+            logger.warning("consumer %s: cannot leave group %s: %s", member.consumer, member.group, error)
 
     # Positions.
 
@@ -202,6 +215,7 @@ class MemberDriver(MemberLoop[RpcError]):
         self, response: api_pb2.FetchConsumerGroupAssignmentsResponse, sent: float
     ) -> list[OwnedPartition]:
         member = self.member
+        self._failing_since.pop(None, None)
         held = [owned for owned in member.owned.values() if not owned.lost]
         granted = member.on_assignment(response, sent, self._now())
         if lost := [owned for owned in held if owned.lost]:
@@ -210,17 +224,31 @@ class MemberDriver(MemberLoop[RpcError]):
             self.begun.set()
         self.reader.on_assignment(member.assignment.granted)
         self._inbox.on_change()
-        return granted
+        return in_order_of_reader(granted, member.instance)
 
     async def _recover(self, error: RpcError) -> float | None:
         if isinstance(error, ConsumerFencedError):
             self.reader.failure = error
             return None
+        failed_at = self._now()
         if await self._diagnose(error):
             return 0.0
+        if self._gives_up(None, failed_at):
+            self.reader.failure = self.failure or error
+            return None
         if not self._starts_at_end:
             self.begun.set()
         return self.member.heartbeat_pause
+
+    def _gives_up(self, key: tuple[str, int] | None, began: float) -> bool:
+        """Record a failure that dates from `began`, and return whether the member stops retrying.
+
+        Only a member with a stop does, because its program is expected to end.
+        """
+        if self._settings.ends is None:
+            return False
+        since = self._failing_since.setdefault(key, began)
+        return self._now() >= since + self._settings.options.retry_timeout
 
     async def _diagnose(self, error: RpcError) -> bool:
         """Find out why a heartbeat has failed, and return whether to send the next one at once."""
@@ -259,13 +287,16 @@ class MemberDriver(MemberLoop[RpcError]):
             return
         text = "consumer %s: %s; leaving group %s until the program requests more"
         logger.error(text, member.consumer, cause, member.group)
-        await self.leave(cause)
+        if self._is_member:
+            await self._store_final_positions()
+            await self._leave_group(cause)
         while inbox.steps == self._seen_steps:
             await inbox.progressed.wait()
 
     # Partitions.
 
     async def _read(self, owned: OwnedPartition) -> None:
+        began = self._now()
         try:
             await self.reader.read(owned)
         except LiftbridgeError as error:
@@ -274,7 +305,10 @@ class MemberDriver(MemberLoop[RpcError]):
                     await anyio.sleep(RETRY_DELAY)
                 return
             is_missing_or_paused = isinstance(error, NotFoundError | PartitionPausedError)
-            if is_temporary(error) or (is_missing_or_paused and not isinstance(error, CursorsDisabledError)):
+            may_pass = is_temporary(error) or (
+                is_missing_or_paused and not isinstance(error, CursorsDisabledError)
+            )
+            if may_pass and not (is_temporary(error) and self._gives_up(owned.key, began)):
                 cause = error.message if isinstance(error, RpcError) else error  # without its advice
                 logger.warning("consumer %s: %s; trying again", self._settings.consumer, cause)
                 await anyio.sleep(RETRY_DELAY)

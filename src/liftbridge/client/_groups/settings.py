@@ -48,4 +48,4 @@ class MemberSettings:
     fetch_cursor: CursorFetcher
     set_cursor: CursorSetter
     ends: Mapping[str, StreamEnds] | None = None
-    """Where a member of a single stream stops reading. With None, it waits for new messages."""
+    """Where the member stops reading each stream. With None, it waits for new messages."""

@@ -33,6 +33,8 @@ from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._tracing.tracing import spans_of
 from liftbridge.client._util.background import ScopedTask, protected
 from liftbridge.client._util.endings import is_orderly
+from liftbridge.client._util.exit_status import fail_at_exit
+from liftbridge.client._util.partition_order import in_order_of_reader
 from liftbridge.client.errors import (
     ClientClosedError,
     JobLostError,
@@ -100,6 +102,7 @@ class WorkerJobFetcher:
         self._changed = Wakeup()
         self._closed = False
         self._is_client_closing = False
+        self._leave_deadline = math.inf  # shared by the closing client and the exit of the block
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[WorkerJobFetcher]:
@@ -343,7 +346,8 @@ class WorkerJobFetcher:
         assert self._tasks is not None
         if self.stopped or info.creation_timestamp != self._created:
             return
-        for number in sorted(info.partitions.keys() - self._calls.keys()):
+        added = sorted(info.partitions.keys() - self._calls.keys())
+        for number in in_order_of_reader(added, self.opening.worker):
             opening = queue_pb2.Open()
             opening.CopyFrom(self.opening)
             opening.partition = number
@@ -401,7 +405,8 @@ class WorkerJobFetcher:
         """Wait until the leaders have stored the results. With `must_store`, raise if they have not."""
         for call in self._calls.values():
             call.leave()
-        with anyio.move_on_after(self._options.timeout):
+        self._leave_deadline = min(self._leave_deadline, anyio.current_time() + self._options.timeout)
+        with anyio.CancelScope(deadline=self._leave_deadline):
             while self._running and not self._closed:
                 await self._changed.wait()
         if unconfirmed := sum(len(holdings.started) for holdings in self.credit.partitions):
@@ -413,11 +418,15 @@ class WorkerJobFetcher:
         # A released job returns to the queue anyway, and a failed worker has an error of its own.
         started = (job for holdings in self.credit.partitions for job in holdings.started.values())
         unstored = sum(job.result is not JobResult.RELEASE and not job.lost for job in started)
-        if unstored and must_store and self.failure is None:
-            text = (
-                f"the worker of stream {self.opening.stream!r} has ended before the results of {unstored} "
-                "jobs were stored, so they may run again (see `liftbridge cluster status`)"
-            )
+        if not (unstored and must_store):
+            return
+        text = (
+            f"the worker of stream {self.opening.stream!r} has ended before the results of {unstored} "
+            "jobs were stored, so they may run again (see `liftbridge cluster status`)"
+        )
+        if self._router.tasks.loop_has_ended:  # such a loop discards exceptions
+            fail_at_exit(text)
+        elif self.failure is None:
             raise UnavailableError.of(Reason.UNAVAILABLE, text, may_have_run=True)
 
 

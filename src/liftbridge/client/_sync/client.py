@@ -382,6 +382,11 @@ class Consumer(_SyncWrapper[groups.Consumer]):
         return self._loop.call(lambda: self._original.assignments)
 
     @property
+    def at_stop(self) -> bool:
+        """Whether the last request for messages returned none because the member has reached its `stop`."""
+        return self._original.at_stop
+
+    @property
     def missing(self) -> int:
         """The number of messages that retention or a purge removed before this member could read them."""
         return self._original.missing

@@ -36,7 +36,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 
 from liftbridge.client._tracing.tracing import in_callers_trace
 from liftbridge.client._util.endings import Finisher, OrderlyExitError, is_orderly
-from liftbridge.client._util.exit_status import fail_at_exit
+from liftbridge.client._util.exit_status import call_at_end_of_forked_child, fail_at_exit
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.util.thread_stopping import raise_if_stopped
 
@@ -311,6 +311,7 @@ class _LoopThread:
         if not self._started:
             self._started = True
             _workers.add(self)
+            call_at_end_of_forked_child(_join_all)
             self.thread.start()
 
     def begin(self, call: _SubmittedCall[Any]) -> None:

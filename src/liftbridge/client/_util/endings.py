@@ -13,13 +13,14 @@ Tests: tests/client/test_client_orderly_ends.py.
 from __future__ import annotations
 
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import TypeAlias
 
 import anyio
 
 from liftbridge.client._util.background import cancels_current_task, protected
+from liftbridge.client.errors import Reason, RpcError
 from liftbridge.util import termination
 from liftbridge.util.exception_groups import leaves
 
@@ -62,14 +63,14 @@ class OpenBlocks:
 
     Attributes:
         has_finished: Whether `finish_all` has succeeded.
-        has_lost_messages: Whether a publisher has failed in `finish_all`. Members then store no positions.
     """
 
     def __init__(self) -> None:
         self._publishers: list[Finisher] = []
         self._readers: list[Finisher] = []
         self.has_finished = False
-        self.has_lost_messages = False
+        self._flushed: anyio.Event | None = None  # exists once `finish_all` has begun
+        self._has_lost_messages = False
 
     @contextmanager
     def registered(self, finish: Finisher, *, is_publisher: bool = False) -> Iterator[None]:
@@ -83,30 +84,48 @@ class OpenBlocks:
                 finishers.remove(finish)
 
     async def finish_all(self) -> None:
-        """Finish the work of all open blocks, and then raise the first error.
-
-        Publishers come first. If one fails, members and workers are left unfinished, because their input
-        may be the source of the lost messages, and has to be delivered again.
-        """
-        errors: list[Exception] = []
-
-        async def finish_one(finish: Finisher) -> None:
-            try:
-                await finish()
-            except Exception as error:  # re-raised when the other blocks have finished
-                errors.append(error)
-
-        for finishers in (self._publishers, self._readers):
-            if finishers:
-                async with anyio.create_task_group() as tasks:
-                    for finish in finishers:
-                        tasks.start_soon(protected(finish_one), finish)
-            if errors:
-                self.has_lost_messages |= finishers is self._publishers
-                raise errors[0]
+        """Finish the work of all open blocks, publishers first, and then raise the first error."""
+        flushed = self._flushed = anyio.Event()
+        is_flushed = False
+        try:
+            errors = await _finish_together(self._publishers)
+            is_flushed = not errors
+        finally:
+            self._has_lost_messages |= not is_flushed
+            flushed.set()
+        errors += await _finish_together(self._readers)
+        if errors:
+            raise errors[0]
         self.has_finished = True
+
+    async def wait_until_positions_may_be_stored(self) -> None:
+        """Wait for the publishers if the client is closing. Raises RpcError if they have lost messages.
+
+        What a member has read may be the source of those messages, and then has to be delivered again.
+        """
+        if self._flushed is not None:
+            await self._flushed.wait()
+        if self._has_lost_messages:
+            raise RpcError.of(Reason.ABORTED, "a publisher has lost messages while the client was closing")
 
     def forget_all(self) -> None:
         """Give up the open blocks, because the client's connections are closing."""
         self._publishers.clear()
         self._readers.clear()
+
+
+async def _finish_together(finishers: Sequence[Finisher]) -> list[Exception]:
+    """Call the finishers concurrently, and return their errors."""
+    errors: list[Exception] = []
+
+    async def finish_one(finish: Finisher) -> None:
+        try:
+            await finish()
+        except Exception as error:  # re-raised when the other blocks have finished
+            errors.append(error)
+
+    if finishers:
+        async with anyio.create_task_group() as tasks:
+            for finish in finishers:
+                tasks.start_soon(protected(finish_one), finish)
+    return errors

@@ -4,6 +4,8 @@ An exit handler cannot set the exit status, and `os._exit` would skip the other 
 program's files unflushed. But Python exits with status 120 if it cannot flush a standard stream during its
 finalization, as the documentation of `sys.exit` says. Lost messages are reported in the same way.
 
+A child that `multiprocessing` has forked ends with `os._exit`, and runs only the finalizers of that package.
+
 Tests: tests/client/test_client_orderly_ends.py.
 """
 
@@ -14,6 +16,10 @@ import io
 import logging
 import os
 import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
 from typing import Any
 
 logger = logging.getLogger("liftbridge.client")
@@ -25,6 +31,32 @@ def fail_at_exit(text: str) -> None:
     """Log a loss of work, and let the process exit with status 120 when it ends."""
     logger.error("%s; the process will exit with a failure status", text)
     _failed_processes.add(os.getpid())
+
+
+def call_at_end_of_forked_child(finish: Callable[[], None]) -> None:
+    """Let an exit handler run even if this process is a child that `multiprocessing` has forked."""
+    package = sys.modules.get("multiprocessing")
+    if package is not None and package.parent_process() and package.get_start_method() != "spawn":
+        _add_finalizer(finish, os.getpid())
+
+
+@cache
+def _add_finalizer(finish: Callable[[], None], process: int) -> None:
+    from multiprocessing.util import Finalize
+
+    Finalize(None, _end_forked_child, (finish,), exitpriority=-sys.maxsize)  # runs after all others
+
+
+def _end_forked_child(finish: Callable[[], None]) -> None:
+    main = threading.main_thread()
+    if any(thread is not main and not thread.daemon for thread in threading.enumerate()):
+        return  # older versions of Python join threads only later, and they may still use the client
+    finish()
+    if os.getpid() in _failed_processes:
+        for stream in filter(None, (sys.stdout, sys.stderr)):
+            with suppress(OSError, ValueError):  # it is broken or closed
+                stream.flush()
+        os._exit(120)
 
 
 # Modules that report losses from their own exit handlers import this one first, so this handler runs later.
