@@ -57,7 +57,7 @@ async def test_a_new_server_with_another_secret_is_named(cluster):
     add(cluster, "s4")
     cluster.start("s4", {"clustering.secret": NEW, "clustering.raft.bootstrap.peers": ()})
     async with cluster.client("s1") as client:
-        text = "cannot join: s4 has another clustering.secret than s1"
+        text = "cannot join, because its clustering.secret is not that of the cluster"
         await poll(client.cluster.status, lambda status: text in lines(status))
         await wait_log("s4", "with another clustering.secret than this server")
         await stop(cluster, "s4")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -225,6 +226,24 @@ def test_a_first_server_whose_tls_would_not_work_does_not_start(tmp_path):
             first.spawn()
             assert first.wait_end() != 0
             assert advice in first.log
+
+
+def test_a_reload_keeps_the_certificate_that_the_other_servers_accept(tmp_path):
+    cluster = Cluster(tmp_path)
+    turn_on, _ = cluster.printed()
+    for server in cluster.all:
+        server.config |= turn_on
+    with cluster:
+        pair = cluster.files.ca.issue_cert("other.example")
+        cluster.files.put("server.key", pair.private_key_pem.bytes())
+        cluster.files.put("server.pem", pair.cert_chain_pems[0].bytes())
+        cluster[1].process.send_signal(signal.SIGHUP)
+        cluster[1].wait_log("stays as it was: the other servers could not use TLS with this one")
+        until(lambda: "tls.cert must name 127.0.0.1" in cluster.status(tls=True).out)
+        cluster.files.issue_server()
+        cluster[1].process.send_signal(signal.SIGHUP)
+        cluster[1].wait_log("new connections get the certificate")
+        assert cluster.status(tls=False).out, "the transition has outlasted the reload"
 
 
 def test_client_certificates_are_optional_during_their_transition(tmp_path):

@@ -159,7 +159,10 @@ class ApiService(BaseServerService):
         self.tasks.start_soon(retrying, "monitoring", self._publishers.run)
         use_peer_tls = cluster_service.cluster.peers.security.use_tls
         self.tasks.start_soon(
-            self._services[AccessControlService].run, self._connections.rpc.use_tls, use_peer_tls
+            self._services[AccessControlService].run,
+            self._connections.rpc.use_tls,
+            use_peer_tls,
+            cluster_service.cluster.certificate_fault,
         )
         partitions.finish_startup()
         self._services[MaintenanceService].finish_startup()

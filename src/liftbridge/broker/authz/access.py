@@ -4,7 +4,7 @@ It reads their files at startup, when they change, and on SIGHUP. Open connectio
 their handshake, and new ones get the new certificate. The certificates, the policy and the tokens are each
 replaced atomically. If a file is missing, incomplete or expired, or does not match its key, the old version
 stays in force and the log names the file. An expired certificate is accepted only as a replacement for one
-that has also expired.
+that has also expired. The same holds for one that the other servers would refuse.
 
 Tests: tests/system/server/test_server_tls.py, tests/system/server/test_server_authz.py.
 """
@@ -33,6 +33,8 @@ MAX_NOTICES = 20
 logger = logging.getLogger("liftbridge")
 
 UseTls = Callable[[ssl.SSLContext], None]
+# Returns why other servers could not connect, given the contexts for incoming and outgoing connections.
+FindFault = Callable[[ssl.SSLContext, ssl.SSLContext], str]
 
 
 class AccessControlService(BaseServerService):
@@ -41,7 +43,7 @@ class AccessControlService(BaseServerService):
     `reloaded` is called when all requested reloads have finished.
 
     Attributes:
-        server_tls, peer_tls: the TLS contexts from startup, for incoming connections and for connections to
+        server_tls, peer_tls: the current TLS contexts, for incoming connections and for connections to
             other servers. None without TLS.
         authorizer: None if authorization is disabled.
     """
@@ -84,10 +86,10 @@ class AccessControlService(BaseServerService):
             await files.wait_changed()
             self._ask(files)
 
-    async def run(self, use_server_tls: UseTls, use_peer_tls: UseTls) -> None:
+    async def run(self, use_server_tls: UseTls, use_peer_tls: UseTls, find_fault: FindFault) -> None:
         """Reload changed files and end calls that are no longer allowed, until cancelled.
 
-        The two callbacks receive the new TLS contexts for incoming and outgoing connections.
+        The first two callbacks receive the new TLS contexts for incoming and outgoing connections.
         """
         async with trio.open_nursery() as nursery:
             if self.authorizer is not None:
@@ -105,25 +107,30 @@ class AccessControlService(BaseServerService):
                 if not self._config.tls.enabled and self.authorizer is None:
                     logger.info("SIGHUP: there is nothing to reload")
                 if self._config.tls.enabled and self._certificate_files in due:
-                    await self._reload_certificates(use_server_tls, use_peer_tls)
+                    await self._reload_certificates(use_server_tls, use_peer_tls, find_fault)
                 if self.authorizer is not None and self._access_files in due:
                     await self.authorizer.reload()
                 if not self._asked.is_set():
                     self._reloaded()
 
-    async def _reload_certificates(self, use_server_tls: UseTls, use_peer_tls: UseTls) -> None:
+    async def _reload_certificates(
+        self, use_server_tls: UseTls, use_peer_tls: UseTls, find_fault: FindFault
+    ) -> None:
         tls = self._config.tls
         clustering = self._config.clustering
         try:
             context = await trio.to_thread.run_sync(self._server_context)
             to_peers = await trio.to_thread.run_sync(peer_ssl_context, tls, clustering)
             new = await trio.to_thread.run_sync(self.certificates.read_again)
+            assert context is not None and self.server_tls is not None, "TLS is on"
+            assert to_peers is not None and self.peer_tls is not None, "TLS is on"
+            if (fault := find_fault(context, to_peers)) and not find_fault(self.server_tls, self.peer_tls):
+                raise ConfigError(fault)  # noqa: TRY301
         except ConfigError as error:
             self.certificates.refusal = str(error)
             logger.error("reload failed, so the certificate stays as it was: %s", error)  # noqa: TRY400
             return
-        assert context is not None, "TLS is on"
-        assert to_peers is not None, "TLS is on"
+        self.server_tls, self.peer_tls = context, to_peers
         use_server_tls(context)
         use_peer_tls(to_peers)
         self.certificates.use(new)

@@ -12,6 +12,7 @@ Tests: tests/system/clustering/test_cluster.py.
 from __future__ import annotations
 
 import logging
+import ssl
 import uuid
 from collections.abc import Iterator
 from functools import partial
@@ -35,7 +36,7 @@ from liftbridge.broker.cluster.safeguards.former_members import FormerMemberGuar
 from liftbridge.broker.cluster.safeguards.level_survey import LevelSurvey
 from liftbridge.broker.cluster.safeguards.lost_replicas import finish_loss_report, lost_replicas
 from liftbridge.broker.cluster.safeguards.namespace_conflicts import NamespaceConflictDetector
-from liftbridge.broker.cluster.safeguards.own_certificate import check_own_certificate
+from liftbridge.broker.cluster.safeguards.own_certificate import certificate_fault, check_tls_at_startup
 from liftbridge.broker.cluster.safeguards.revision_exchange import REVISION, DataDirRevisionBroadcaster
 from liftbridge.broker.cluster.startup import ClusterStartup
 from liftbridge.broker.config.shared_settings import differences, shared_settings
@@ -235,9 +236,9 @@ class ClusterMember:
         await self._former_members.refuse_if_dismissed()
         await self._duplicates.claim()
         self._controller = await self._startup.open_metadata()
-        core = self._controller.consensus.core
-        if core.members.voters | core.members.learners != {core.node_id}:
-            check_own_certificate(self._config, self._access, [host for host, _ in self._addresses.servers])
+        access = self._access
+        if access.server_tls is not None and access.peer_tls is not None and self._has_other_members():
+            check_tls_at_startup(self._config, self.certificate_fault(access.server_tls, access.peer_tls))
         self._address_book.state = self._former_members.state = self._controller.state
         self.refill = await trio.to_thread.run_sync(expected_refill, self._data)
         streams = tuple(self._controller.state.streams.values())
@@ -398,6 +399,15 @@ class ClusterMember:
 
     # -- the other servers
 
+    def _has_other_members(self) -> bool:
+        core = self.controller.consensus.core
+        return core.members.voters | core.members.learners != {core.node_id}
+
+    def certificate_fault(self, server_tls: ssl.SSLContext, peer_tls: ssl.SSLContext) -> str:
+        """Return why the other servers could not connect to this one with these contexts, or ""."""
+        hosts = [host for host, _ in self._addresses.servers]
+        return certificate_fault(server_tls, peer_tls, hosts) if self._has_other_members() else ""
+
     def unlinked(self) -> list[RegisteredBroker]:
         """Return the other servers of the cluster to which there is no link."""
         linked = {self.controller.broker, *self.peers.linked}
@@ -414,11 +424,11 @@ class ClusterMember:
         return [broker.id for broker in brokers if broker.alive and broker.id != self.controller.broker]
 
     @property
-    def unreachable(self) -> dict[str, str]:
-        """The active brokers that cannot be reached at their advertised addresses, with the reasons."""
+    def unreachable(self) -> dict[str, Exception]:
+        """The active brokers that cannot be reached at their advertised addresses, with the errors."""
         brokers = {} if self._controller is None else self._controller.state.brokers
         return {
-            server_id: str(failure)
+            server_id: failure
             for server_id, failure in self.peers.unreachable.items()
             if server_id in brokers and brokers[server_id].alive
         }

@@ -27,7 +27,6 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.datadir.identity import DataDirectoryError, check_server_id
 from liftbridge.broker.peers import ClusterSecrets
-from liftbridge.broker.peers.link_connection import plaintext_error
 from liftbridge.core.metadata.recovery import replaces
 from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
@@ -171,12 +170,14 @@ def _covered(message: internal_pb2.Announcement) -> bytes:
     return _CONTEXT + message.SerializeToString(deterministic=True)
 
 
-def _mismatch(own: ServerAnnouncement, other: ServerAnnouncement) -> str:
-    """Return why the security settings of two servers do not fit together, or ""."""
-    for secure, plain in ((own, other), (other, own)):
-        if secure.refuses_plaintext and plain.refuses_tls:
-            return str(plaintext_error(f"{secure.server_id} requires TLS, and {plain.server_id} lacks it"))
-    return other.secret_mismatch
+def _obstacles(member: ServerAnnouncement, applicant: ServerAnnouncement) -> Iterator[str]:
+    """Yield the security settings that keep a new server out, in the same words on every member."""
+    if member.refuses_plaintext and applicant.refuses_tls:
+        yield "it has no tls.cert"
+    if member.refuses_tls and applicant.refuses_plaintext:
+        yield "it requires TLS, which the cluster does not use"
+    if applicant.secret_mismatch:
+        yield "its clustering.secret is not that of the cluster"
 
 
 class ServerDiscovery:
@@ -338,8 +339,11 @@ class ServerDiscovery:
 
     def _check_applicant(self, own: ServerAnnouncement, other: ServerAnnouncement) -> None:
         self._applicants.pop(other.server_id, None)
-        if own.runs and not other.runs and (mismatch := _mismatch(own, other)):
-            text = printable(f"server {other.server_id} at {other.host}:{other.port} cannot join: {mismatch}")
+        if own.runs and not other.runs and (obstacles := " and ".join(_obstacles(own, other))):
+            text = printable(
+                f"server {other.server_id} at {other.host}:{other.port} cannot join, because {obstacles}; "
+                "give it the security settings of the other servers"
+            )
             self._warn(text)
             self._applicants[other.server_id] = trio.current_time(), text
             if len(self._applicants) > MAX_APPLICANTS:

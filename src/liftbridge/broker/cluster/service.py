@@ -21,6 +21,7 @@ from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.peers import HandshakeError
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.health import HealthEvent
 from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
@@ -104,17 +105,19 @@ class ClusterService(BaseServerService):
             text = f"{reason}, so messages that programs publish there are lost"
             yield ServerProblem("nats_path", text, "check the routes between the NATS servers")
         mismatches = self.cluster.mismatches
-        for broker, reason in mismatches.items():
-            yield ServerProblem("link_refused", f"there is no link to {broker}: {reason}", peer=broker)
-        for broker, reason in self.cluster.unreachable.items():
+        for broker, mismatch in mismatches.items():
+            yield ServerProblem("link_refused", f"there is no link to {broker}: {mismatch}", peer=broker)
+        for broker, failure in self.cluster.unreachable.items():
             if broker in mismatches:
                 continue
-            text = f"{broker} cannot be reached: {reason}"
+            text = f"{broker} cannot be reached: {failure}"
             advice = (
                 f"set `host` and `port` of {broker} to an address that other servers can connect to; if only "
                 "clients can, also set `clustering.host`"
             )
-            if (relay := self.cluster.detours.relay_for(broker)) is not None:
+            if isinstance(failure, HandshakeError) and failure.is_mismatch:
+                advice = ""  # the address works, and the error has the remedy
+            elif (relay := self.cluster.detours.relay_for(broker)) is not None:
                 advice = (
                     f"check the network between this server and {broker}, which {relay} does reach; until "
                     f"then calls go through {relay}, but replication does not"

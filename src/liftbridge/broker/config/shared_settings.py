@@ -44,6 +44,8 @@ def shared_settings(config: ServerConfig) -> dict[str, str]:
         "tls.client.authz.groups.enabled": config.tls.client_authz_groups_enabled,
         "tls.client.authz.tokens": "unset" if config.tls.client_authz_tokens is None else "set",
     }
+    if config.transition.accept_plaintext or config.transition.accept_no_certificate:
+        del values["tls.client.auth.enabled"]  # this server accepts what the others do, with either value
     return {key: _text(value) for key, value in values.items()}
 
 

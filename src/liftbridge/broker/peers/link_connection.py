@@ -282,7 +282,7 @@ class LinkConnection(Http2Endpoint):
 
     def _check_protocol(self, start: bytes) -> None:
         if socket_errors.is_alert(start):
-            self.close("the server there requires TLS, and this one does not use it", plaintext_error)
+            self.close("the server there requires TLS, and this one does not use it", _plaintext_error)
         elif other := socket_errors.other_protocol(start):
             self.close(other)
 
@@ -373,7 +373,7 @@ async def _open_transport(
     except (OSError, ValueError) as error:  # ValueError: an invalid host name
         if socket_errors.is_plaintext(error):
             text = f"{failed}: the server there does not use TLS, and this one requires it"
-            raise plaintext_error(text) from error
+            raise _plaintext_error(text) from error
         failure = _tls_error if _is_tls_refusal(error) else LinkError
         raise failure(f"{failed}: {socket_errors.words(error)}") from error
     return transport
@@ -392,7 +392,7 @@ def _too_long(length: int) -> NoReturn:
     raise Http2ConnectionFailure(Http2ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length} bytes")
 
 
-def plaintext_error(text: str) -> HandshakeError:
+def _plaintext_error(text: str) -> HandshakeError:
     """Return the error for two servers of which only one uses TLS."""
     remedy = (
         "set tls.cert and tls.key on all servers or on none. To change that by rolling restarts, set "
@@ -402,5 +402,8 @@ def plaintext_error(text: str) -> HandshakeError:
 
 
 def _tls_error(text: str) -> HandshakeError:
-    remedy = "check tls.cert and clustering.tls.ca of both servers, and the hosts in their certificates"
+    remedy = (
+        "check tls.cert and clustering.tls.ca of both servers. Each certificate must name its host and, with "
+        "tls.client.auth.enabled, be valid for client use too"
+    )
     return HandshakeError(LinkRefusalReason.CERTIFICATE, f"{text}; {remedy}")
