@@ -3,15 +3,14 @@
 import pytest
 from calls import fresh
 from client_support import run
-from harness import Server
 
 import liftbridge.client as lc
 from liftbridge.client import sync
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("stops"), {"cursors.stream.partitions": 2}) as server:
+def shared(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("stops"), {"cursors.stream.partitions": 2}) as server:
         yield server
 
 
@@ -50,8 +49,10 @@ def test_batch_that_times_out_is_empty_and_counts_the_previous_one_as_handled(cl
         client.publish(stream, b"one")
         assert [message.value for message in member.batch(timeout=60)] == [b"one"]
         assert member.batch(timeout=0.05) == []
+        assert not member.at_stop
     with client.consumer(stream, streams=[stream], stop="latest") as member:
-        assert list(member) == []
+        assert member.batch(timeout=60) == []
+        assert member.at_stop
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])

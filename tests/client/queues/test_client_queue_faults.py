@@ -6,7 +6,6 @@ import pytest
 from client_support import in_thread, on_trio, run
 from harness import Server
 from queue_support import GROUP, counted, filled
-from relay import Relay
 from renewed_tokens import RULES, issue, revoke, write
 from secured import MODEL, Files
 from waiting import until
@@ -18,20 +17,8 @@ CURSORS = {"cursors.stream.partitions": 1}
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("queues"), CURSORS) as running:
-        yield running
-
-
-@pytest.fixture
-def plain(server):
-    with sync.connect(server.address) as connected:
-        yield connected
-
-
-@pytest.fixture
-def relay(server):
-    with Relay(server.address) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("queues"), CURSORS) as running:
         yield running
 
 
@@ -50,6 +37,7 @@ def test_result_whose_confirmation_is_lost_is_told_again(plain, relay):
 
 
 @on_trio
+@pytest.mark.one_address
 def test_thread_extends_the_lease_while_the_event_loop_is_blocked(plain, relay, backend):
     """test_virtual_client_silence.py shows that it does so in time."""
     name = filled(plain, 1)

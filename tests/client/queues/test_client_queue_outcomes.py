@@ -11,12 +11,10 @@ import anyio
 import pytest
 from calls import TIMEOUT
 from client_support import both_backends, in_thread, run
-from harness import Server
 from queue_support import GROUP, counted, filled
 from servers import until
 
 import liftbridge.client as lc
-from liftbridge.client import sync
 from liftbridge.client._queues import outcomes, supervisor
 
 if sys.version_info < (3, 11):
@@ -43,15 +41,9 @@ RAISED = {
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("outcomes"), {"cursors.stream.partitions": 1}) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("outcomes"), {"cursors.stream.partitions": 1}) as running:
         yield running
-
-
-@pytest.fixture(scope="module")
-def plain(server):
-    with sync.connect(server.address) as connected:
-        yield connected
 
 
 @pytest.fixture

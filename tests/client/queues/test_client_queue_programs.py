@@ -10,12 +10,10 @@ from pathlib import Path
 
 import pytest
 from forked_programs import program
-from harness import Server, run_command
+from harness import run_command
 from ports import free_port
 from queue_support import counted, filled
 from servers import until
-
-from liftbridge.client import sync
 
 PAGE = (Path(__file__).parents[3] / "docs" / "guides" / "queues.md").read_text(encoding="utf-8")
 # A job prints its value, and lasts until the test closes its input.
@@ -74,15 +72,9 @@ styles = pytest.mark.parametrize("style", ["asyncio", "trio", "1", "2"])
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("queues"), {"cursors.stream.partitions": 1}) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("queues"), {"cursors.stream.partitions": 1}) as running:
         yield running
-
-
-@pytest.fixture(scope="module")
-def plain(server):
-    with sync.connect(server.address) as connected:
-        yield connected
 
 
 def working(server, name, style, **settings):

@@ -9,7 +9,6 @@ import pytest
 from calls import TIMEOUT, fresh
 from client_support import both_backends, in_thread, on_asyncio, on_trio, run, take
 from cluster import Cluster
-from harness import Server
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 
 import liftbridge.client as lc
@@ -19,15 +18,9 @@ pytestmark = pytest.mark.quick
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("queues"), {"cursors.stream.partitions": 1}) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("queues"), {"cursors.stream.partitions": 1}) as running:
         yield running
-
-
-@pytest.fixture(scope="module")
-def plain(server):
-    with sync.connect(server.address) as connected:
-        yield connected
 
 
 def working(backend, server, name, handler, meanwhile, options=None, **settings):

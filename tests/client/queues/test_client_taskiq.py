@@ -5,10 +5,8 @@ import asyncio
 import pytest
 from calls import TIMEOUT, fresh
 from client_support import in_thread, run
-from harness import Server
 from queue_support import counted
 
-from liftbridge.client import sync
 from liftbridge.client._queues import outcomes
 
 taskiq = pytest.importorskip("taskiq")
@@ -23,15 +21,9 @@ TASK_TIMEOUT = 900
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("taskiq"), {"cursors.stream.partitions": 1}) as running:
+def server(tmp_path_factory, deployment):
+    with deployment(tmp_path_factory.mktemp("taskiq"), {"cursors.stream.partitions": 1}) as running:
         yield running
-
-
-@pytest.fixture(scope="module")
-def plain(server):
-    with sync.connect(server.address) as connected:
-        yield connected
 
 
 @pytest.fixture
