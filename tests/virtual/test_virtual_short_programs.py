@@ -5,6 +5,7 @@ from collections import Counter
 from contextlib import AsyncExitStack, suppress
 
 import pytest
+import trio
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet
 from virtual_cluster.steps import STREAM, leader_of, within
@@ -84,6 +85,21 @@ async def test_member_with_a_stop_waits_for_a_partition_only_for_a_while(cluster
                 else:
                     with pytest.raises(lc.RpcError):
                         await member.batch()
+
+
+@scenario
+async def test_member_with_a_stop_gives_each_outage_of_a_partition_the_whole_timeout(cluster):
+    await form_quiet(cluster, CURSORS)
+    await fill(cluster, 5, replication_factor=1)
+    async with cluster.client() as client:
+        leader = await leader_of(client)
+        async with member_of(client, stop="latest", on_assign=lambda *_: cluster.kill(leader)) as member:
+            for _ in range(2):
+                assert await member.batch(timeout=DEFAULTS.retry_timeout / 2) == []
+                cluster.start(leader)
+                (message,) = await member.batch(1)
+                member._retry_later(message, 0)  # the partition is assigned again
+                await trio.sleep(DEFAULTS.retry_timeout)
 
 
 @pytest.mark.parametrize("output", ["returns", "stays away"])

@@ -296,6 +296,8 @@ class MemberDriver(MemberLoop[RpcError]):
     # Partitions.
 
     async def _read(self, owned: OwnedPartition) -> None:
+        # Only another failure records this time again, so a later outage gets the whole timeout.
+        failing_since = self._failing_since.pop(owned.key, math.inf)
         began = self._now()
         try:
             await self.reader.read(owned)
@@ -308,7 +310,10 @@ class MemberDriver(MemberLoop[RpcError]):
             may_pass = is_temporary(error) or (
                 is_missing_or_paused and not isinstance(error, CursorsDisabledError)
             )
-            if may_pass and not (is_temporary(error) and self._gives_up(owned.key, began)):
+            # Before its last call, this attempt may have worked, or waited for the program.
+            last_call = max(began, self._now() - self._settings.options.timeout)
+            failing_since = min(failing_since, last_call)
+            if may_pass and not (is_temporary(error) and self._gives_up(owned.key, failing_since)):
                 cause = error.message if isinstance(error, RpcError) else error  # without its advice
                 logger.warning("consumer %s: %s; trying again", self._settings.consumer, cause)
                 await anyio.sleep(RETRY_DELAY)
