@@ -327,6 +327,13 @@ def test_program_that_cannot_store_its_messages_fails(relay, stream, ending):
     assert done.status == (120 if ending in ("interpreter-ends", "garbage-collected", "forked-child") else 1)
 
 
+def test_forked_child_that_crashes_and_loses_messages_shows_its_exception(relay, stream):
+    code = FORKED_CHILD.replace("\nchild = ", "\n    raise KeyError('the cause')\nchild = ")
+    done = run_to_end(code, relay.address, stream, cut=relay)
+    assert done.status != 0
+    assert "KeyError: 'the cause'" in done.err
+
+
 def test_publisher_reconnects_to_a_host_name_while_the_interpreter_exits(relay, plain, stream):
     address = relay.address.replace("127.0.0.1", "localhost")
     with program("-c", START + SENDS_AT_EXIT, address, stream, forked=False) as running:

@@ -17,6 +17,7 @@ import logging
 import os
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
@@ -53,6 +54,8 @@ def _end_forked_child(finish: Callable[[], None]) -> None:
         return  # older versions of Python join threads only later, and they may still use the client
     finish()
     if os.getpid() in _failed_processes:
+        if not isinstance(sys.exc_info()[1], SystemExit | None):
+            traceback.print_exc()  # `multiprocessing` would print the child's exception only after this
         for stream in filter(None, (sys.stdout, sys.stderr)):
             with suppress(OSError, ValueError):  # it is broken or closed
                 stream.flush()
