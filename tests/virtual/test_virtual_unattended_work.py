@@ -173,6 +173,21 @@ async def test_work_is_named_after_an_idle_time_and_a_restart(cluster, partition
 
 
 @scenario
+async def test_report_follows_the_log_of_a_paused_partition(cluster):
+    await form_quiet(cluster, CURSORS | {"streams.auto.pause.time": "1s"}, size=1)
+    async with cluster.client() as client:
+        await client.create_stream(STREAM)
+        await run_jobs(client, 1, succeed=True)
+        await client.publish(STREAM, b"job")  # the partition is paused again before the next observation
+        await trio.sleep(OBSERVED)
+        assert await unattended(client) == [("no_worker", 1)]
+        await run_command(f"stream purge {STREAM} --all --yes", *cluster.addresses())
+        await trio.sleep(OBSERVED)
+        assert await is_paused(client, STREAM)
+        assert await unattended(client) == []
+
+
+@scenario
 async def test_many_groups_and_a_stalled_server_make_the_status_neither_long_nor_slow(cluster):
     await form_quiet(cluster, {"cursors.stream.partitions": 3})
     async with cluster.client("s1") as client:

@@ -2,7 +2,8 @@
 
 A queue is loaded by its first call and stays loaded until the leadership ends. The server also loads queues
 that get no calls, because a queue without workers is exactly the one that needs an alert. Their partitions
-are not resumed for that: the queues of a paused partition are described once, from their stored state.
+are not resumed for that: the queues of a paused partition are described from their stored state, and again
+only when the bounds of its log have changed.
 
 Tests: tests/system/server/test_server_queues.py, tests/virtual/test_virtual_unattended_work.py.
 """
@@ -16,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
+from typing import NamedTuple
 
 import trio
 
@@ -60,6 +62,13 @@ QueueKey = tuple[str, int, str]
 logger = logging.getLogger("liftbridge.queues")
 
 
+class _PausedQueue(NamedTuple):
+    """The description of a queue in a paused partition, which is valid while the log has these bounds."""
+
+    description: queue_pb2.QueuePartition
+    bounds: tuple[int, int] | None
+
+
 class QueueManager:
     """The manager of the locally led work queues. Methods raise RpcFailedError and MetadataError."""
 
@@ -79,7 +88,7 @@ class QueueManager:
         self._names: dict[int, Sequence[pb.Name]] = {}
         self._listed: set[int] = set()  # the partitions whose names are complete while they are paused
         self._described: dict[QueueKey, queue_pb2.QueuePartition] = {}
-        self._in_paused: dict[QueueKey, queue_pb2.QueuePartition] = {}
+        self._in_paused: dict[QueueKey, _PausedQueue] = {}
         self._observers: defaultdict[QueueKey, QueueObserver] = defaultdict(QueueObserver)
         self._stopping = False
         self.leaders.controller.subscribe(self._on_operation, self._on_snapshot)
@@ -242,7 +251,7 @@ class QueueManager:
         while True:
             with _refreshing(None):
                 await self._load_all()
-            described = dict(self._in_paused)
+            described = {key: paused.description for key, paused in self._in_paused.items()}
             for key, description in described.items():
                 self._observers[key].observe(description, description)
             for queue in self.loaded():
@@ -264,8 +273,8 @@ class QueueManager:
                 await self._load_stored_in(metadata)
         stored = {(name.stream, name.partition, name.group) for name in chain(*self._names.values())}
         self._in_paused = {
-            key: description
-            for key, description in self._in_paused.items()
+            key: paused
+            for key, paused in self._in_paused.items()
             if key in stored and self._leads_paused(key)
         }
 
@@ -282,7 +291,7 @@ class QueueManager:
             with _refreshing(_subject(key)):
                 if partition.state is ReplicaState.LEADING:
                     await self.get(key, create=False)
-                elif self._leads_paused(key) and key not in self._in_paused:
+                elif self._leads_paused(key):
                     await self._describe_paused(key, partition)
 
     def _leads_paused(self, key: QueueKey) -> bool:
@@ -298,6 +307,9 @@ class QueueManager:
         )
 
     async def _describe_paused(self, key: QueueKey, partition: PartitionReplica) -> None:
+        bounds = partition.replica_log.bounds
+        if key in self._in_paused and self._in_paused[key].bounds == bounds:
+            return  # reading the state would resume `__cursors`
         answer = await self.store.ask(Request(kind=Request.READ, fence=fence_of(partition, key[2])))
         if HEAD not in answer.parts:
             return
@@ -307,7 +319,7 @@ class QueueManager:
         description.waiting += description.in_progress
         description.in_progress = 0
         description.ClearField("workers")
-        self._in_paused[key] = description
+        self._in_paused[key] = _PausedQueue(description, bounds)
 
     def loaded(self) -> Iterator[RunningQueue]:
         """Yield the running queues, after processing any of their timers that have expired."""
@@ -327,8 +339,8 @@ class QueueManager:
             if (queue := self._running.get(key)) is not None and queue.runs:
                 state = queue.core.state
                 causes = observer.causes(state.counts, needs_worker=not (state.paused or has_workers(state)))
-            elif (description := self._in_paused.get(key)) is not None and self._leads_paused(key):
-                causes = observer.causes(description, needs_worker=not description.paused)
+            elif (paused := self._in_paused.get(key)) is not None and self._leads_paused(key):
+                causes = observer.causes(paused.description, needs_worker=not paused.description.paused)
             else:
                 continue
             yield from ((cause, key) for cause in causes)
