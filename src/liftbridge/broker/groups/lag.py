@@ -182,7 +182,10 @@ class GroupLagMonitor:
         return merged
 
     def _is_empty(self, partition: PartitionRecord) -> bool:
-        """Whether nothing is known to be committed. After a start, the listing of queues opens the log."""
+        """Return whether a partition of `__cursors` has no committed records, and so needs no listing.
+
+        A paused one also looks empty after a start, until `QueueManager` resumes it to list its queues.
+        """
         return self._offsets.local_high_watermark((CURSORS_STREAM, partition.id)) == -1
 
     async def _positions_in(self, partition: PartitionRecord) -> ConsumerGroupPositions:

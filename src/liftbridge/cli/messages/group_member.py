@@ -120,7 +120,7 @@ class _BatchHandler:
     def __init__(
         self, options: argparse.Namespace, filters: SubscribeCommandFilter, output: CommandOutput
     ) -> None:
-        self.is_at_end = False  # the member has handled its partitions as far as --until-end asks
+        self._is_at_end = False  # the member has handled its partitions as far as --until-end asks
         self._remaining: int | None = options.count
         self._filters = filters
         self._output = output
@@ -130,7 +130,7 @@ class _BatchHandler:
 
     @property
     def is_done(self) -> bool:
-        return self.is_at_end or self._remaining == 0
+        return self._is_at_end or self._remaining == 0
 
     async def consume(self, consumer: lc.Consumer, feeder: ProgramFeeder | None) -> None:
         """Handle batches until `--count` or `--until-end` is reached."""
@@ -139,7 +139,7 @@ class _BatchHandler:
             if self._remaining is not None and self._remaining < (size or MAX_BATCH_RECORDS):
                 size = self._remaining  # a batch is committed as a whole
             batch = await consumer.batch(size, 0.0 if feeder is None else feeder.batch_wait)
-            self.is_at_end = not batch
+            self._is_at_end = not batch
             matching = [message for message in batch if self._filters.matches(message)]
             if not matching:
                 continue
