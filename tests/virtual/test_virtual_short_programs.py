@@ -5,7 +5,6 @@ from collections import Counter
 from contextlib import AsyncExitStack, suppress
 
 import pytest
-import trio
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet
 from virtual_cluster.steps import STREAM, leader_of, within
@@ -55,51 +54,25 @@ async def test_programs_that_take_one_message_serve_all_partitions(cluster, kind
     assert len(served) == PARTITIONS, served
 
 
-@pytest.mark.parametrize("fault", ["kill", "pause"])
 @scenario
-async def test_member_with_a_stop_fails_if_the_servers_stay_away(cluster, fault):
-    await form_quiet(cluster, CURSORS, size=1)
-    await fill(cluster, 5)
-    async with cluster.client() as client, member_of(client, stop="latest") as member:
-        getattr(cluster, fault)("s1")
-        assert await member.batch(timeout=1) == []
-        assert not member.at_stop
-        with pytest.raises(lc.RpcError), within(2 * DEFAULTS.retry_timeout, "the member fails"):
-            await member.batch()
-
-
-@pytest.mark.parametrize("outage", ["short", "lasting"])
-@scenario
-async def test_member_with_a_stop_waits_for_a_partition_only_for_a_while(cluster, outage):
+async def test_member_with_a_stop_outlasts_an_outage_as_the_command_always_has(cluster):
     await form_quiet(cluster, CURSORS)
     await fill(cluster, 5, replication_factor=1)
     async with cluster.client() as client:
         leader = await leader_of(client)
-        async with member_of(client, stop="latest", on_assign=lambda *_: cluster.kill(leader)) as member:
-            assert await member.batch(timeout=DEFAULTS.retry_timeout / 2) == []
+        kills = [leader]
+
+        def on_assign(*_):
+            if kills:
+                cluster.kill(kills.pop())
+
+        async with member_of(client, stop="latest", on_assign=on_assign) as member:
+            assert await member.batch(timeout=3 * DEFAULTS.retry_timeout) == []
+            assert not member.at_stop
+            cluster.start(leader)
             with within(DEFAULTS.retry_timeout, "the member ends"):
-                if outage == "short":
-                    cluster.start(leader)
-                    assert len([message async for message in member]) == 5
-                    assert member.at_stop
-                else:
-                    with pytest.raises(lc.RpcError):
-                        await member.batch()
-
-
-@scenario
-async def test_member_with_a_stop_gives_each_outage_of_a_partition_the_whole_timeout(cluster):
-    await form_quiet(cluster, CURSORS)
-    await fill(cluster, 5, replication_factor=1)
-    async with cluster.client() as client:
-        leader = await leader_of(client)
-        async with member_of(client, stop="latest", on_assign=lambda *_: cluster.kill(leader)) as member:
-            for _ in range(2):
-                assert await member.batch(timeout=DEFAULTS.retry_timeout / 2) == []
-                cluster.start(leader)
-                (message,) = await member.batch(1)
-                member._retry_later(message, 0)  # the partition is assigned again
-                await trio.sleep(DEFAULTS.retry_timeout)
+                assert len([message async for message in member]) == 5
+            assert member.at_stop
 
 
 @pytest.mark.parametrize("output", ["returns", "stays away"])

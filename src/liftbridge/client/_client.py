@@ -800,8 +800,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 program's own task or thread, when it requests messages.
             handover_timeout: Seconds that this member has to finish with a revoked partition, at least 1.
             stop: With "latest", iteration ends when this member has read its partitions up to where they
-                ended before it joined. Other members of the group may still have unread messages. Instead
-                of waiting for the end of an outage, iteration then fails after `Options.retry_timeout`.
+                ended before it joined. Other members of the group may still have unread messages.
 
         Raises:
             NotFoundError: One of the streams does not exist.

@@ -35,6 +35,14 @@ def test_member_stops_where_its_streams_ended_and_the_next_one_continues(client)
     assert run_once(b"newer") == [b"new"]
 
 
+def test_new_group_with_a_stop_warns_that_it_skips_the_backlog(client, caplog):
+    client.create_stream("skipped")
+    client.publish("skipped", b"old")
+    with client.consumer("newcomer", streams=["skipped"], stop="latest") as member:
+        assert list(member) == []
+    assert "group 'newcomer' is new to stream 'skipped' and skips" in caplog.text
+
+
 def test_stop_needs_existing_streams_and_a_known_position(client):
     with pytest.raises(lc.NotFoundError), client.consumer("g", streams=[fresh()], stop="latest"):
         pass

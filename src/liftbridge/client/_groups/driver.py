@@ -70,7 +70,6 @@ class MemberDriver(MemberLoop[RpcError]):
         self._starts_at_end = start.position in (api_pb2.NEW_ONLY, api_pb2.LATEST)
         self._has_stopped = False
         self._leave_deadline = math.inf  # shared by the closing client and the exit of the block
-        self._failing_since: dict[tuple[str, int] | None, float] = {}  # by partition; None is the heartbeats
         self._seen_steps = -1  # the last value of `Inbox.steps`
         self._blocked_deadline = math.inf
 
@@ -215,7 +214,6 @@ class MemberDriver(MemberLoop[RpcError]):
         self, response: api_pb2.FetchConsumerGroupAssignmentsResponse, sent: float
     ) -> list[OwnedPartition]:
         member = self.member
-        self._failing_since.pop(None, None)
         held = [owned for owned in member.owned.values() if not owned.lost]
         granted = member.on_assignment(response, sent, self._now())
         if lost := [owned for owned in held if owned.lost]:
@@ -230,25 +228,11 @@ class MemberDriver(MemberLoop[RpcError]):
         if isinstance(error, ConsumerFencedError):
             self.reader.failure = error
             return None
-        failed_at = self._now()
         if await self._diagnose(error):
             return 0.0
-        if self._gives_up(None, failed_at):
-            self.reader.failure = self.failure or error
-            return None
         if not self._starts_at_end:
             self.begun.set()
         return self.member.heartbeat_pause
-
-    def _gives_up(self, key: tuple[str, int] | None, began: float) -> bool:
-        """Record a failure that dates from `began`, and return whether the member stops retrying.
-
-        Only a member with a stop does, because its program is expected to end.
-        """
-        if self._settings.ends is None:
-            return False
-        since = self._failing_since.setdefault(key, began)
-        return self._now() >= since + self._settings.options.retry_timeout
 
     async def _diagnose(self, error: RpcError) -> bool:
         """Find out why a heartbeat has failed, and return whether to send the next one at once."""
@@ -296,9 +280,6 @@ class MemberDriver(MemberLoop[RpcError]):
     # Partitions.
 
     async def _read(self, owned: OwnedPartition) -> None:
-        # Only another failure records this time again, so a later outage gets the whole timeout.
-        failing_since = self._failing_since.pop(owned.key, math.inf)
-        began = self._now()
         try:
             await self.reader.read(owned)
         except LiftbridgeError as error:
@@ -307,13 +288,7 @@ class MemberDriver(MemberLoop[RpcError]):
                     await anyio.sleep(RETRY_DELAY)
                 return
             is_missing_or_paused = isinstance(error, NotFoundError | PartitionPausedError)
-            may_pass = is_temporary(error) or (
-                is_missing_or_paused and not isinstance(error, CursorsDisabledError)
-            )
-            # Before its last call, this attempt may have worked, or waited for the program.
-            last_call = max(began, self._now() - self._settings.options.timeout)
-            failing_since = min(failing_since, last_call)
-            if may_pass and not (is_temporary(error) and self._gives_up(owned.key, failing_since)):
+            if is_temporary(error) or (is_missing_or_paused and not isinstance(error, CursorsDisabledError)):
                 cause = error.message if isinstance(error, RpcError) else error  # without its advice
                 logger.warning("consumer %s: %s; trying again", self._settings.consumer, cause)
                 await anyio.sleep(RETRY_DELAY)

@@ -165,6 +165,8 @@ class PartitionReader:
             last = await self._rewind_if_beyond_end(owned, last)
         while not (owned in self.finished or self._starts_beyond(last, stop)):
             last = await self._read_after(owned, last, stop)
+        if owned.key in self._unread:
+            self._warn_of_skipped(owned, last)
         self.finished.add(owned)
         self._inbox.on_change()
         await anyio.sleep_forever()
