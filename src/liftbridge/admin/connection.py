@@ -46,11 +46,17 @@ class ConnectionTarget:
     token: str | Path | None = field(default=None, repr=False)
     """The token, or a token file that is reloaded when it changes."""
 
-    def connect(self, **settings: Any) -> AbstractAsyncContextManager[lc.Client]:
-        """Connect to the servers. `settings` are additional fields of the client's `Options`."""
-        options = lc.Options(timeout=self.timeout, ack_timeout=self.timeout, **settings)
+    def connect(self, *, patience: float = 0.0, **settings: Any) -> AbstractAsyncContextManager[lc.Client]:
+        """Connect to the servers. `settings` are additional fields of the client's `Options`.
+
+        Without `patience`, each address is tried once. With it, the first connection and each request are
+        retried for at least that many seconds.
+        """
+        options = lc.Options(timeout=max(self.timeout, patience), ack_timeout=self.timeout, **settings)
         options = replace(options, connect_timeout=min(options.connect_timeout, self.timeout))
-        return lc.connect(*self.servers, tls=self.tls, token=self.token, options=options, fail_fast=True)
+        return lc.connect(
+            *self.servers, tls=self.tls, token=self.token, options=options, fail_fast=not patience
+        )
 
 
 def check_addresses(servers: Iterable[str]) -> None:

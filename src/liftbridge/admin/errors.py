@@ -69,7 +69,7 @@ _STATUS = "`liftbridge cluster status` shows whether servers are missing"
 
 
 @functools.cache
-def _error_table() -> tuple[tuple[type[lc.LiftbridgeError], ExitStatus, str], ...]:
+def _error_table(suggest_status: bool = True) -> tuple[tuple[type[lc.LiftbridgeError], ExitStatus, str], ...]:
     """Return the exit status and advice for each client error class. The first matching row applies.
 
     The advice is empty where the error's own message already includes it.
@@ -82,8 +82,12 @@ def _error_table() -> tuple[tuple[type[lc.LiftbridgeError], ExitStatus, str], ..
             f"read the end of the stream before sending it again; {_STATUS}",
         ),
         (lc.UnreachableServerError, ExitStatus.UNAVAILABLE, ""),
-        (lc.UnavailableError, ExitStatus.UNAVAILABLE, f"try again; {_STATUS}"),
-        (lc.DeadlineExceededError, ExitStatus.TIMED_OUT, f"{_STATUS}; if none is, raise --timeout"),
+        (lc.UnavailableError, ExitStatus.UNAVAILABLE, f"try again; {_STATUS}" if suggest_status else ""),
+        (
+            lc.DeadlineExceededError,
+            ExitStatus.TIMED_OUT,
+            f"{_STATUS}; if none is, raise --timeout" if suggest_status else "raise --timeout",
+        ),
         (lc.StreamDeletedError, ExitStatus.NOT_FOUND, ""),
         (lc.CursorsDisabledError, ExitStatus.NOT_FOUND, ""),
         (lc.NotFoundError, ExitStatus.NOT_FOUND, _LIST_STREAMS),
@@ -132,20 +136,21 @@ _ADVICE_BY_REASON: dict[str, str] = {
 """Advice that is more specific than that of the error's class."""
 
 
-def explain(error: BaseException) -> tuple[ExitStatus, str] | None:
+def explain(error: BaseException, *, suggest_status: bool = True) -> tuple[ExitStatus, str] | None:
     """Return the exit status and message for an expected error, or None for a bug that needs a traceback."""
-    found = [_explain_one(each) for each in leaves(error)]
+    found = [_explain_one(each, suggest_status) for each in leaves(error)]
     return None if None in found else found[0]
 
 
-def _explain_one(error: BaseException) -> tuple[ExitStatus, str] | None:
+def _explain_one(error: BaseException, suggest_status: bool) -> tuple[ExitStatus, str] | None:
     if isinstance(error, CommandError):
         return error.status, str(error)
     if isinstance(error, BackupError):
         return ExitStatus[error.failure.name], str(error)
     if isinstance(error, lc.LiftbridgeError):
         status, advice = next(
-            (row[1:] for row in _error_table() if isinstance(error, row[0])), (ExitStatus.FAILED, "")
+            (row[1:] for row in _error_table(suggest_status) if isinstance(error, row[0])),
+            (ExitStatus.FAILED, ""),
         )
         if not isinstance(error, lc.RpcError):
             return status, str(error)

@@ -140,13 +140,17 @@ class ServiceRegistry:
         finally:
             await service.close()
 
+    def start_reason(self) -> str:
+        """Return what the start of the server is waiting for, or "" if that is not known."""
+        waiting = self._waiting()
+        return "" if waiting is None else waiting.wait
+
     def unready(self) -> list[str]:
         """Return the reasons why clients should not use this server now, one sentence each."""
         if self.stopping:
             return ["the server is stopping"]
         if not self.serving:
-            waiting = self._waiting()
-            return ["the server is starting" if waiting is None else waiting.wait]
+            return [self.start_reason() or "the server is starting"]
         return [problem.reason for service in self for problem in service.unreadiness()]
 
     def problems(self) -> list[ServerProblem]:

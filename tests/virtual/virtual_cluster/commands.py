@@ -37,8 +37,8 @@ def command_names() -> Iterator[str]:
         yield from below(command, _parser(command))
 
 
-async def run_command(line: str, *addresses: str) -> str:
-    """Run a command line against the servers at these addresses, and return its output. It must succeed."""
+async def run_command(line: str, *addresses: str, expect: int = 0) -> str:
+    """Run a command line against these addresses, and return its output. Its exit status must be `expect`."""
     command, *arguments = shlex.split(line)
     flag = "--against" if line.startswith("log verify") else "--server"
     options = _parser(command).parse_args([*arguments, f"{flag}={','.join(addresses)}"])
@@ -50,5 +50,7 @@ async def run_command(line: str, *addresses: str) -> str:
         status = await threads.run_blocking(lambda: options.run(options))
         output.seek(0)
         text = output.read().decode(errors="replace")
-    assert status == 0, f"{text}\n`liftbridge {line}` has ended with status {status}: {text[-300:].strip()}"
+    assert status == expect, (
+        f"{text}\n`liftbridge {line}` has ended with status {status}: {text[-300:].strip()}"
+    )
     return text

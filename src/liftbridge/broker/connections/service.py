@@ -128,6 +128,9 @@ class ConnectionService(BaseServerService):
         self.streams.warns_if_outdated = True
         self.gaps = DeliveryGapTracker()
         self.health = HealthServicer(lambda: not services.unready())
+        # A starting server does not authorize calls yet, so it explains its wait only without authorization,
+        # when every caller may read both the status and `/readyz`.
+        is_restricted = config.tls.client_authz_enabled
         self.rpc = RpcServer(
             [self.health],
             limits=limits_of(config),
@@ -135,6 +138,7 @@ class ConnectionService(BaseServerService):
             tolerated=tolerated_weaknesses(config),
             read_cycle=services.read_cycle,
             starting=True,
+            start_reason=lambda: "" if is_restricted else services.start_reason(),
         )
 
     async def start(self) -> None:

@@ -34,6 +34,8 @@ POLL_INTERVAL = 0.5
 """Seconds between two checks of an operation in progress."""
 # A bootstrap peer that is running normally joins within this time.
 _JOIN_SECONDS = 15.0
+# For how long `--wait` retries while no server responds, because they may be starting or restarting.
+_START_SECONDS = 60.0
 
 
 @contextmanager
@@ -125,7 +127,9 @@ def status_command(options: argparse.Namespace) -> int:
         healthy = not wrong
         _show(output, found, wrong)
 
-    return run(options, poll, short=True) or (ExitStatus.OK if healthy else ExitStatus.UNHEALTHY)
+    patience = _START_SECONDS if options.wait else 0.0
+    failure = run(options, poll, short=True, patience=patience, suggest_status=False)
+    return failure or (ExitStatus.OK if healthy else ExitStatus.UNHEALTHY)
 
 
 async def wait_until_done(label: str, poll: Callable[[], Awaitable[int]]) -> None:

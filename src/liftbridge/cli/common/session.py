@@ -93,11 +93,11 @@ def target(options: argparse.Namespace, environ: Mapping[str, str]) -> Connectio
 
 
 def connect(
-    options: argparse.Namespace, *, retry_forever: bool = False
+    options: argparse.Namespace, *, retry_forever: bool = False, patience: float = 0.0
 ) -> AbstractAsyncContextManager[lc.Client]:
     """Connect to the servers that the command's options select. Raises CommandError."""
     retries = {"retry_timeout": float("inf")} if retry_forever else {}
-    return target(options, os.environ).connect(**retries)
+    return target(options, os.environ).connect(patience=patience, **retries)
 
 
 def run(
@@ -108,6 +108,8 @@ def run(
     retry_forever: bool = False,
     short: bool = False,
     streaming: bool = False,
+    patience: float = 0.0,
+    suggest_status: bool = True,
 ) -> int:
     """Connect, run `action`, and return the exit status.
 
@@ -118,6 +120,8 @@ def run(
             because importing Trio would take longer than the rest of the command.
         streaming: the action blocks only in worker threads and in `CommandOutput`, so Ctrl-C can wait for the
             next checkpoint. Otherwise it is raised anywhere, and may skip the exit of an `async with` block.
+        patience: for how many seconds to retry while servers refuse connections or are starting.
+        suggest_status: an error message may recommend `cluster status`.
     """
 
     # Garbage collection during imports frees nothing and costs a tenth of a short command's run time.
@@ -132,19 +136,25 @@ def run(
 
     def start() -> None:
         # This may prompt for a pass phrase, which Ctrl-C could not interrupt inside the event loop.
-        connection = connect(options, retry_forever=retry_forever)
+        connection = connect(options, retry_forever=retry_forever, patience=patience)
         if short:
             anyio.run(connected, connection)
         else:
             trio.run(connected, connection, restrict_keyboard_interrupt_to_checkpoints=streaming)
 
     try:
-        return run_local(options, start, endless=endless)
+        return run_local(options, start, endless=endless, suggest_status=suggest_status)
     finally:
         gc.enable()
 
 
-def run_local(options: argparse.Namespace, work: Callable[[], None], *, endless: bool = False) -> int:
+def run_local(
+    options: argparse.Namespace,
+    work: Callable[[], None],
+    *,
+    endless: bool = False,
+    suggest_status: bool = True,
+) -> int:
     """Call `work`, report an expected error on standard error, and return the exit status."""
     try:
         work()
@@ -153,7 +163,7 @@ def run_local(options: argparse.Namespace, work: Callable[[], None], *, endless:
             return ExitStatus.OK if endless else ExitStatus.INTERRUPTED
         if contains_exception(error, BrokenPipeError):
             return ExitStatus.OK  # the reader of the output has exited
-        reason = explain(error)
+        reason = explain(error, suggest_status=suggest_status)
         if reason is None:
             raise
         return fail(options, *reason)

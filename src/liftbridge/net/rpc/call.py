@@ -255,10 +255,12 @@ class RpcMethodTable:
 
     Attributes:
         starting: whether more services will be added.
+        start_reason: returns what the start is waiting for, or "" if callers may not know that.
     """
 
-    def __init__(self, starting: bool = False) -> None:
+    def __init__(self, starting: bool = False, start_reason: Callable[[], str] = str) -> None:
         self.starting = starting
+        self.start_reason = start_reason
         self._by_path: dict[str, RpcMethod] = {}
         self._services: set[str] = set()
 
@@ -273,10 +275,8 @@ class RpcMethodTable:
     def refusal(self, path: str) -> Status:
         """Return the status for a call of an unknown method."""
         if self.starting:
-            return ErrorStatus(
-                Reason.UNAVAILABLE,
-                f"this server is starting and has no {path} yet; if that lasts, its log says why",
-            )
+            reason = self.start_reason() or "if that lasts, its log says why"
+            return ErrorStatus(Reason.UNAVAILABLE, f"this server is starting and has no {path} yet; {reason}")
         return ErrorStatus(Reason.UNIMPLEMENTED, f"{path} is not a method of this server")
 
     def add(self, services: Sequence[Any], guard: Guard | None = None) -> None:

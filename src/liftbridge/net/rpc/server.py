@@ -56,6 +56,7 @@ class RpcServer:
         read_cycle: pass this to share read cycles with other connections.
         starting: whether more services will be added with `add`. Until then, calls to unknown methods fail
             with UNAVAILABLE, so that clients retry.
+        start_reason: returns what the start is waiting for, which those failures then include.
 
     Attributes:
         connections: how many clients are connected, including those in their TLS handshake.
@@ -75,8 +76,9 @@ class RpcServer:
         guard: "Guard | None" = None,
         read_cycle: "ReadCycle | None" = None,
         starting: bool = False,
+        start_reason: Callable[[], str] = str,
     ) -> None:
-        self._methods = RpcMethodTable(starting)
+        self._methods = RpcMethodTable(starting, start_reason)
         self._methods.add(services, guard)
         self._limits = limits or RpcLimits()
         self.ssl_context = ssl_context
