@@ -102,6 +102,22 @@ async def test_jobs_that_all_die_are_named_until_one_is_done_or_they_are_purged(
         assert await unattended(client) == []
 
 
+@pytest.mark.parametrize(("results", "is_named"), [("+---", True), ("---+--", False), ("+------+---", True)])
+@scenario
+async def test_deaths_count_from_the_last_done_job_however_soon_they_follow(cluster, results, is_named):
+    await form_quiet(cluster, CURSORS, size=1)
+    async with cluster.client() as client:
+        await client.create_stream(STREAM)
+        for _ in results:
+            await client.publish(STREAM, b"job")
+        async with client.queue(STREAM, group="g", max_deliver=1) as jobs:
+            for result in results:
+                job = await anext(jobs)
+                await (job.done() if result == "+" else job.reject("it fails"))
+        await trio.sleep(OBSERVED)
+        assert await unattended(client) == [("jobs_dying", 1)] * is_named
+
+
 async def read_one(client):
     await client.create_stream(STREAM)
     await client.publish(STREAM, b"read")
@@ -123,6 +139,21 @@ async def test_group_with_lag_and_no_member_is_named(cluster):
         assert "All is well" not in text
         assert f"Not done: group 'g' has unread messages and no member ({STREAM}/0)" in text
         async with client.consumer("g", "one", streams=[STREAM]):
+            assert await unattended(client) == []
+
+
+@scenario
+async def test_deleted_group_is_no_longer_named_by_any_server(cluster):
+    await form_quiet(cluster, CURSORS)
+    async with cluster.client() as client:
+        await read_one(client)
+        await client.publish(STREAM, b"unread")
+    for name in cluster.names:
+        async with cluster.client(name) as client:
+            await client.set_cursor("__group:g", STREAM, 0, 0)
+            await trio.sleep(OBSERVED)
+            assert await unattended(client) == [("no_member", 1)]
+            await client.cluster.delete_group("g")
             assert await unattended(client) == []
 
 

@@ -9,8 +9,6 @@ Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_ev
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import trio
 
 from liftbridge.broker.api.client_servicer import ApiServicer
@@ -93,6 +91,7 @@ class ApiService(BaseServerService):
     _consume: ConsumeHandler
     _forwarder: RpcForwarder | None = None
     _group_lags: GroupLagMonitor | None = None
+    _cursors: CursorStore | None = None
     _queues: QueueManager | None = None
 
     def __init__(self, services: ServiceRegistry) -> None:
@@ -178,7 +177,7 @@ class ApiService(BaseServerService):
         replicas = partitions.replicas
         cluster = self._cluster_service.cluster
         requests = cluster.requests
-        cursors = self._start_internal_streams()
+        cursors = self._cursors = self._start_internal_streams()
         listing = ClusterCursorLister(state, cursors, requests)
         offsets = PartitionOffsetLookup(controller, replicas, partitions.pausing, self._describer, requests)
         missing_cursors = CursorInitializer(state, cursors, requests)
@@ -297,11 +296,11 @@ class ApiService(BaseServerService):
             problem for problems in self._queue_problems().values() for problem in problems[:MAX_REPORTED]
         ]
 
-    def _unattended_work(self) -> Iterator[cluster_pb2.PlacementRisk]:
-        if self._queues is not None:
-            yield from of_queues(self._queues)
-        if self._group_lags is not None:
-            yield from of_groups(self._group_lags)
+    async def _unattended_work(self) -> list[cluster_pb2.PlacementRisk]:
+        entries = [] if self._queues is None else list(of_queues(self._queues))
+        if self._group_lags is not None and self._cursors is not None:
+            entries += await of_groups(self._group_lags, self._cursors)
+        return entries
 
     def _queue_problems(self) -> dict[str, list[ServerProblem]]:
         return by_cause(self._partitions.replicas, () if self._queues is None else self._queues.loaded())

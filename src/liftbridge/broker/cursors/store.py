@@ -23,7 +23,7 @@ from __future__ import annotations
 import logging
 import time
 import zlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from math import inf
 from pathlib import Path
@@ -246,6 +246,21 @@ class CursorStore:
             return results
 
         return await self.read(number, look_up)
+
+    async def unset_among(self, cursor_id: str, places: Iterable[tuple[str, int]]) -> list[tuple[str, int]]:
+        """Return the places in which a cursor has no position. Raises RpcFailedError.
+
+        This server must lead the partitions of `__cursors` that store them.
+        """
+        batch = CursorBatch(cursor_id=cursor_id)
+        for stream, partition in places:
+            batch.cursors.add(stream=stream, partition=partition)
+        return [
+            (cursors[key].stream, cursors[key].partition)
+            for number, cursors in self.by_partition(batch).items()
+            for key, found in (await self.fetch_all(number, cursors)).items()
+            if isinstance(found, CursorPosition) and found.offset == NO_POSITION
+        ]
 
     async def put(self, stream: str, partition: int, cursor_id: str, offset: int) -> None:
         """Store a position, whichever server leads its partition of `__cursors`. Raises RpcFailedError.

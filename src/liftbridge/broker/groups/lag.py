@@ -12,6 +12,7 @@ deletion of one of their streams.
 
 A group is unattended in a partition if two consecutive refreshes find lag and no member, so members that
 restart are not reported. Neither are the positions that a mirror copies, whose members read the source.
+The status looks up the positions that it names again, so that a deleted group disappears at once.
 
 Tests: tests/system/server/test_server_group_admin.py, tests/virtual/test_virtual_unattended_work.py.
 """
@@ -21,12 +22,14 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
 from typing import NamedTuple
 
 import trio
 
 from liftbridge.broker.cursors.listing import ClusterCursorLister, ConsumerGroupPositions
-from liftbridge.broker.cursors.store import NO_POSITION, partition_of_cursor
+from liftbridge.broker.cursors.store import NO_POSITION, CursorStore, partition_of_cursor
 from liftbridge.broker.groups.admin import owners_of, reader_position, with_unread
 from liftbridge.broker.groups.backlogs import BacklogLookup, ReaderPosition
 from liftbridge.broker.groups.stuck import GroupProgress, StuckGroupDetector
@@ -36,10 +39,13 @@ from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
+from liftbridge.net.rpc import RpcFailedError
 from liftbridge.protocol.names import GROUP_CURSORS
 from liftbridge.util.prometheus import MetricFamilies
 
 REFRESH_INTERVAL = 10.0
+# The status waits only briefly for each server. After this time, it gets the result of the last refresh.
+_LOOKUP_TIMEOUT = 0.25
 
 logger = logging.getLogger("liftbridge.groups")
 
@@ -74,6 +80,7 @@ class GroupLagMonitor:
         self._cached: dict[int, _CachedPositions] = {}
         self._without_member: set[ReaderPosition] = set()
         self._unattended: dict[str, list[StreamPartition]] = {}
+        self._read_up_to: dict[int, int | None] = {}  # the high watermarks that `_unattended` reflects
         self._problem = ""
 
     async def run(self) -> None:
@@ -103,10 +110,27 @@ class GroupLagMonitor:
                     unattended[reader.group].append(reader.where)
         self.current = progress
         self._unattended = unattended
+        self._read_up_to = {number: cached.version[1] for number, cached in self._cached.items()}
         self._without_member = without_member
         self._detector.observe(progress, REFRESH_INTERVAL)
 
-    def unattended(self) -> Iterator[tuple[str, list[StreamPartition]]]:
+    async def unattended(self, cursors: CursorStore, limit: int) -> list[tuple[str, list[StreamPartition]]]:
+        """Return the first `limit` groups without members, except for positions that were deleted since."""
+        groups = dict(islice(self._without_members(), limit))
+        with trio.move_on_after(_LOOKUP_TIMEOUT), suppress(RpcFailedError):
+            # A lookup would resume a paused partition, so it is made only where something was written.
+            changed = {
+                number
+                for number, read in self._read_up_to.items()
+                if read != self._offsets.local_high_watermark((CURSORS_STREAM, number))
+            }
+            for group, places in groups.items() if changed else ():
+                doubtful = [where for where in places if self._stored_in(group, where).id in changed]
+                deleted = set(await cursors.unset_among(GROUP_CURSORS + group, doubtful))
+                groups[group] = [where for where in places if where not in deleted]
+        return [(group, places) for group, places in groups.items() if places]
+
+    def _without_members(self) -> Iterator[tuple[str, list[StreamPartition]]]:
         """Yield the groups without members, sorted by name, with the partitions in which they lag."""
         streams = self._state.streams
         for group in sorted(self._unattended.keys() - self._state.groups.keys()):
@@ -157,15 +181,13 @@ class GroupLagMonitor:
             reader_position(where, offset, group)
             for group, places in stored.by_group.items()
             async for where, offset in in_slices(with_unread(self._state, places).items())
-            if offset is not None or self._would_store(group, where)
+            if offset is not None or self._stored_in(group, where).leader == self._broker
         ]
 
-    def _would_store(self, group: str, where: StreamPartition) -> bool:
+    def _stored_in(self, group: str, where: StreamPartition) -> PartitionRecord:
+        """Return the partition of `__cursors` that stores a position of a group."""
         partitions = self._state.stream(CURSORS_STREAM).partitions
-        return (
-            partitions[partition_of_cursor(*where, GROUP_CURSORS + group, len(partitions))].leader
-            == self._broker
-        )
+        return partitions[partition_of_cursor(*where, GROUP_CURSORS + group, len(partitions))]
 
     async def _own_positions(self) -> ConsumerGroupPositions:
         """Return the positions of groups that this server stores."""

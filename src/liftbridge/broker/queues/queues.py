@@ -260,7 +260,7 @@ class QueueManager:
                     state = queue.core.state
                     if self._config.http.listen is not None or not has_workers(state):
                         described[key] = await describe(state, queue.partition, queue.limit)
-                    self._observers[key].observe(state.counts, described.get(key))
+                    self._observers[key].observe(state.counts, described.get(key), state.earlier_deaths)
                     await extend_retention(self._config, self.leaders.controller, key[0], edited=False)
             self._described = described
             for key in self._observers.keys() - self._running.keys() - self._in_paused.keys():

@@ -4,8 +4,8 @@ Jobs are without a worker if two consecutive observations find waiting jobs and 
 restart or move to a new leader are not reported. A paused queue is never without a worker.
 
 Jobs keep dying if `DEATHS_IN_A_ROW` have died since the last one was done. That ends when a job is done, or
-when the dead jobs are retried or purged. Observations do not show the order of the results between them, so
-the deaths in an interval in which a job was done do not count.
+when the dead jobs are retried or purged. Only the running queue knows the order of its results. If it was
+loaded or paused since its last job was done, the deaths before the next observation do not count.
 
 Tests: tests/virtual/test_virtual_unattended_work.py.
 """
@@ -34,13 +34,21 @@ class QueueObserver:
     _done: int = 0
     _earlier_deaths: int = 0  # the number of dead letters when `_done` last changed
 
-    def observe(self, counts: QueueCounters | pb.QueuePartition, described: pb.QueuePartition | None) -> None:
-        """Record an observation. `described` may be None if the queue has workers."""
+    def observe(
+        self,
+        counts: QueueCounters | pb.QueuePartition,
+        described: pb.QueuePartition | None,
+        earlier_deaths: int | None = None,
+    ) -> None:
+        """Record an observation.
+
+        `described` may be None if the queue has workers. `earlier_deaths` is that of a running queue's state.
+        """
         is_waiting = described is not None and described.waiting > 0 and not described.workers
         self._times_without_worker = self._times_without_worker + 1 if is_waiting else 0
         if counts.done != self._done:
             self._done = counts.done
-            self._earlier_deaths = counts.dead_letters
+            self._earlier_deaths = counts.dead_letters if earlier_deaths is None else earlier_deaths
 
     def causes(self, counts: QueueCounters | pb.QueuePartition, *, needs_worker: bool) -> Iterator[str]:
         """Yield the causes for the status. The arguments are current, and so can end a cause at once."""

@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 
 from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.cluster.live_servers import ask_members
+from liftbridge.broker.cursors.store import CursorStore
 from liftbridge.broker.groups.lag import GroupLagMonitor
 from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.requests import NOTHING, PeerRequest
@@ -36,14 +36,14 @@ class UnattendedWorkCollector:
     """The collector of the entries of all servers. `own` returns those of this server."""
 
     def __init__(
-        self, cluster: ClusterMember, own: Callable[[], Iterable[cluster_pb2.PlacementRisk]]
+        self, cluster: ClusterMember, own: Callable[[], Awaitable[Iterable[cluster_pb2.PlacementRisk]]]
     ) -> None:
         self._cluster = cluster
         self._own = own
         cluster.requests.serve(UNATTENDED, self._answer)
 
     async def _answer(self, _: None) -> cluster_pb2.StatusResponse:
-        return cluster_pb2.StatusResponse(risks=self._own())
+        return cluster_pb2.StatusResponse(risks=await self._own())
 
     async def of_all(self) -> list[cluster_pb2.PlacementRisk]:
         """Return the entries of the servers that respond. Older servers decline the request."""
@@ -51,12 +51,14 @@ class UnattendedWorkCollector:
         return _merged(risk for answer in answers.values() for risk in answer.risks)
 
 
-def of_groups(lags: GroupLagMonitor) -> Iterator[cluster_pb2.PlacementRisk]:
-    """Yield this server's entries for groups."""
-    for group, places in islice(lags.unattended(), MAX_ENTRIES_PER_CAUSE):
+async def of_groups(lags: GroupLagMonitor, cursors: CursorStore) -> list[cluster_pb2.PlacementRisk]:
+    """Return this server's entries for groups."""
+    entries = []
+    for group, places in await lags.unattended(cursors, MAX_ENTRIES_PER_CAUSE):
         reason = f"group {shown(group)} has unread messages and no member"
         advice = f"start a member, or see `liftbridge group describe {shlex.quote(group)}`"
-        yield _entry(NO_MEMBER_CAUSE, reason, advice, places)
+        entries.append(_entry(NO_MEMBER_CAUSE, reason, advice, places))
+    return entries
 
 
 def of_queues(queues: QueueManager) -> Iterator[cluster_pb2.PlacementRisk]:

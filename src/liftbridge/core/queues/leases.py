@@ -138,12 +138,16 @@ class JobLeaseTracker:
             self._workers_changed = self.changed = self.urgent = True
         if request.start:
             self._start(worker, self._own(call, request.start) - worker.started)
+        last_done = None
         if request.done:
             done = self._take(worker, self._own(call, request.done))
             self._finish(done)
             self._counts.done += len(done)
+            last_done = max(done, default=None)
         if request.retry or request.reject:
             self._handle_failures(call, request, now)
+        if last_done is not None:
+            self._count_earlier_deaths(request, last_done)
         if request.release:
             self._release(worker, {*request.release})
         if results := len(request.done) + len(request.retry) + len(request.reject):
@@ -414,6 +418,12 @@ class JobLeaseTracker:
             if self._take(call.worker, self._own(call, (failure.offset,))):
                 self._jobs.change(failure.offset).failures += 1
                 self._mark_dying(failure.offset, failure.reason or "the worker has rejected the job")
+
+    def _count_earlier_deaths(self, request: pb.WorkRequest, last_done: int) -> None:
+        # A request does not show the order of its results, so assume that the jobs ran in offset order.
+        dying = self._jobs.dying
+        later = {each.offset for each in (*request.retry, *request.reject) if each.offset > last_done}
+        self.state.earlier_deaths = self._counts.dead_letters + len(dying) - len(dying.keys() & later)
 
     def _fail(self, offset: int, reason: str, after_ms: int | None, now: ClockReading) -> None:
         job = self._jobs.change(offset)

@@ -158,6 +158,8 @@ class QueueState:
         log_epoch: an upper bound on the leader epochs of the messages that were read.
         ordered: whether the jobs of each key run one at a time, in offset order. Once set, it stays set.
         lost_at: when retention last removed one of the queue's jobs, in ns since the epoch.
+        earlier_deaths: how many jobs had died when the last one was done. It is not stored, and is None
+            until a job is done after the state was loaded.
     """
 
     next: int = 0
@@ -176,3 +178,4 @@ class QueueState:
     settings: RetrySettings = field(default_factory=RetrySettings)
     counts: QueueCounters = field(default_factory=QueueCounters)
     letters: DeadLetterRange = field(default_factory=DeadLetterRange)
+    earlier_deaths: int | None = field(default=None, compare=False)
