@@ -173,6 +173,7 @@ check: dev
 	$(BIN)/python -m pytest --suite layout
 	$(WITH_PATH) $(BIN)/cython-lint src/liftbridge
 	$(PROTO) --check
+	$(BIN)/python sdk/generate_reasons.py --check
 	$(BIN)/python docs/generate.py --check
 	$(BIN)/python docs/links.py
 
@@ -183,6 +184,7 @@ docs: $(VENV)/.docs
 
 proto: $(VENV)/.check
 	$(PROTO)
+	$(BIN)/python sdk/generate_reasons.py
 
 bench: build
 	$(BIN)/python benchmarks/run.py
