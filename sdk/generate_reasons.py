@@ -1,4 +1,4 @@
-"""Generate each library's table of error reasons from the server's (`make proto`), or check that it is current.
+"""Generate each library's table of error reasons from the server's (`make proto`), or check it.
 
 The tables are committed, so that a library builds without Python.
 """
@@ -24,7 +24,8 @@ def go() -> str:
     )
     return (
         f"{HEADER}\n\npackage liftbridge\n\n"
-        f"// The reasons that this version knows. docs/reference/errors.md explains them.\nconst (\n{constants})\n\n"
+        f"// The reasons that this version knows. docs/reference/errors.md explains them.\n"
+        f"const (\n{constants})\n\n"
         f"var classes = map[Reason]Class{{\n{classes}}}\n"
     )
 
