@@ -48,6 +48,7 @@ collect_ignore = [] if sys.platform == "linux" else ["virtual"]
 # The order in which workers take the files. The long ones come first, so that no worker is left with one at
 # the end. Directories that are not listed follow; their files are short.
 LONGEST_FIRST = (
+    "sdk",
     "model",
     "chaos",
     "packaging",

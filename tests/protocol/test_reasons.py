@@ -12,7 +12,7 @@ from liftbridge.net.rpc import headers
 from liftbridge.net.rpc.errors import StatusCode, relayed_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.error_texts import reason_in_text
-from liftbridge.protocol.reasons import ERROR_CLASSES, ErrorClass, Reason, classify, is_temporary
+from liftbridge.protocol.reasons import ERROR_CLASSES, ErrorClass, Reason, classify
 
 TEXTS = [
     ("NOT_FOUND", "No such stream: {name}", "STREAM_NOT_FOUND"),
@@ -107,15 +107,3 @@ def test_every_reason_that_a_server_sends_has_a_class():
 )
 def test_reason_decides_the_class_and_the_code_only_for_an_unknown_one(reason, code, expected):
     assert classify(reason, code) is expected
-
-
-@pytest.mark.parametrize(
-    "example",
-    ["go/liftbridge/consumers.go", "typescript/consumers.ts", "java/src/main/java/liftbridge/Retry.java"],
-)
-def test_examples_retry_what_the_table_calls_temporary(example):
-    source = (Path(__file__).parents[2] / "examples" / example).read_text()
-    listed = re.search(r"temporary = (.*?)[}\])];?\n", source, re.IGNORECASE | re.DOTALL)[1]
-    of_python_client = list(Reason)[list(Reason).index(Reason.CONNECT_FAILED) :]
-    temporary = {each for each in Reason if is_temporary(each, each.code) and each not in of_python_client}
-    assert set(re.findall(r'"(\w+)"', listed)) == {*temporary, Reason.ABORTED}

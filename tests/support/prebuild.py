@@ -13,9 +13,21 @@ import client_builds
 import pytest
 import released
 
+# Later steps begin with a copy of the library, so all libraries come first.
+LIBRARY_STEPS = {
+    "the library": client_builds.library,
+    "the examples": client_builds.example,
+    "the planted bugs": client_builds.planted_libraries,
+    "the program of the README": client_builds.readme_project,
+    "the checks of the library": client_builds.check_library,
+}
 BUILDS = {
     **{f"release {name}": partial(released.environment, each) for name, each in released.RELEASES.items()},
-    **{f"examples/{each}": partial(client_builds.example, each) for each in client_builds.EXAMPLES},
+    **{
+        f"{name} in {language}": partial(step, language)
+        for name, step in LIBRARY_STEPS.items()
+        for language in client_builds.LANGUAGES
+    },
     "python-liftbridge": client_builds.python_liftbridge,
     "the tests of gufo-liftbridge": client_builds.gufo_tests,
     "nats-server 2.10": client_builds.nats_without_traces,
