@@ -6,11 +6,30 @@ import pytest
 from calls import create, fresh
 from chaos.proxy import Proxies
 from sdk_drivers import Drivers, stored, violations
+from servers import metadata, until
 
 from liftbridge.proto import api_pb2
 
 PARTITIONS = 3
 CLIENT = "client"
+
+
+def wait_in_sync(servers):
+    """Wait until all three servers report all replicas of all streams as in sync."""
+
+    def in_sync(api):
+        streams = metadata(api).streamMetadata
+        return all(len(partition.isr) == 3 for stream in streams for partition in stream.partitions.values())
+
+    servers.wait_members(3)
+    for server in servers.all:
+        with servers.client(server) as api:
+            until(lambda api=api: in_sync(api))
+
+
+def partition_led_by(servers, stream, server):
+    """Return a partition that a server leads, or 0 if there is none."""
+    return next((each for each in range(PARTITIONS) if servers.leader_of(stream, each) is server), 0)
 
 
 class Together(ExitStack):

@@ -13,8 +13,8 @@ from deploy_tools import program
 from harness import freeze
 from ports import free_port
 from proxies import HAPROXY, NGINX, documented, fix_ports, running
-from sdk_pipelines import PARTITIONS, Pipeline, Relays, Together
-from servers import SLOW_FAILOVER, Servers, metadata, until
+from sdk_pipelines import Pipeline, Relays, Together, partition_led_by, wait_in_sync
+from servers import SLOW_FAILOVER, Servers
 
 
 @pytest.fixture(name="servers", scope="module")
@@ -25,24 +25,12 @@ def _servers(tmp_path_factory):
         yield servers
 
 
-def wait_in_sync(servers):
-    def in_sync(api):
-        streams = metadata(api).streamMetadata
-        return all(len(partition.isr) == 3 for stream in streams for partition in stream.partitions.values())
-
-    servers.wait_members(3)
-    for server in servers.all:
-        with servers.client(server) as api:
-            until(lambda api=api: in_sync(api))
-
-
 @contextmanager
 def pipelines(languages, servers, directory, addresses, member_delay_ms=0):
     """Start the drivers. Each subscription reads a partition that the first server leads, if there is one."""
 
     def begin(pipeline):
-        led = [each for each in range(PARTITIONS) if servers.leader_of(pipeline.stream, each) is servers[0]]
-        pipeline.begin(min(led, default=0), member_delay_ms)
+        pipeline.begin(partition_led_by(servers, pipeline.stream, servers[0]), member_delay_ms)
 
     wait_in_sync(servers)
     api, listed = servers.any_api(), ",".join(addresses)

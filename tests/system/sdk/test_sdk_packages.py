@@ -25,5 +25,6 @@ def test_program_of_the_readme_runs_as_printed_in_an_empty_project(language, tmp
     with Server(tmp_path / "server", {"cursors.stream.partitions": 1}) as server:
         script = commands.replace("127.0.0.1:9292", server.address)
         subprocess.run(["bash", "-ec", script], cwd=project, stdin=subprocess.DEVNULL, check=True)
-        streams = [each for each in metadata(api := server.api()).streamMetadata if each.name != "__cursors"]
+        api = server.api()
+        streams = [each for each in metadata(api).streamMetadata if each.name != "__cursors"]
         assert any(read_all(api, each.name, partition) for each in streams for partition in each.partitions)
