@@ -68,6 +68,40 @@ jobs:
       - run: .venv/bin/playwright install --with-deps chromium
       - run: .venv/bin/python -m pytest tests/console tests/system/packaging/test_site.py
 
+  libraries:
+    name: the libraries with Go ${{ matrix.go }}, Java ${{ matrix.java }} and Node ${{ matrix.node }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { go: "1.25", java: "17", node: "20" } # the oldest that the manual promises
+          - { go: "1.26", java: "21", node: "24" }
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # the tests build released versions from the history
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.12"
+      - uses: actions/setup-go@v7
+        with:
+          go-version: ${{ matrix.go }}
+          cache: false
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: ${{ matrix.java }}
+      - uses: actions/setup-node@v6
+        with:
+          node-version: ${{ matrix.node }}
+          package-manager-cache: false
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends haproxy nginx
+      - run: make dev
+      - run: .venv/bin/python -m pytest -rs tests/system/sdk
+
   lowest:
     name: lowest versions of the dependencies
     runs-on: ubuntu-24.04
