@@ -1,0 +1,155 @@
+package liftbridge;
+
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.List;
+import java.util.UUID;
+import liftbridge.proto.APIGrpc;
+import liftbridge.proto.ConsumeOpen;
+import liftbridge.proto.ConsumeRequest;
+import liftbridge.proto.ConsumeResponse;
+
+/**
+ * A member of a consumer group, which handles each message at least once. A new group begins at the
+ * oldest message. Closing the member waits for its handler, commits what is handled, and leaves the
+ * group.
+ */
+public final class Member extends Task {
+  /**
+   * Runs in the member's thread. An exception ends the member, and its messages are not committed.
+   */
+  @FunctionalInterface
+  public interface Handler {
+    /** Handles the next messages of one partition, which are committed when it returns. */
+    void handle(List<StoredMessage> messages) throws Exception;
+  }
+
+  /** The positions of a program that stores them itself, together with its results. */
+  @FunctionalInterface
+  public interface Positions {
+    /** Returns the first offset to read in a partition that has just been assigned. */
+    long nextOffset(String stream, int partition) throws Exception;
+  }
+
+  private final ConsumeOpen open;
+  private final Positions positions;
+  private final Handler handler;
+
+  /** The settings of a member. */
+  public static final class Builder {
+    private final Client client;
+    private final ConsumeOpen.Builder open;
+    private Positions positions;
+
+    Builder(Client client, String group, List<String> streams) {
+      this.client = client;
+      open = ConsumeOpen.newBuilder().setGroupId(group).addAllStreams(streams);
+    }
+
+    /**
+     * Limits one call of the handler. The group also waits this long for a member that was killed.
+     * The default is a minute.
+     */
+    public Builder timeout(Duration timeout) {
+      if (timeout.toMillis() <= 0) {
+        throw new IllegalArgumentException("timeout must be positive");
+      }
+      open.setTimeoutMs(Math.toIntExact(timeout.toMillis()));
+      return this;
+    }
+
+    /** Starts each assigned partition at the program's own offset, instead of the group's. */
+    public Builder positions(Positions positions) {
+      this.positions = positions;
+      return this;
+    }
+
+    /** Starts the member. */
+    public Member start(Handler handler) {
+      var member = new Member(this, handler);
+      member.launch();
+      return member;
+    }
+  }
+
+  private Member(Builder settings, Handler handler) {
+    super(settings.client, "member of " + settings.open.getGroupId());
+    open = settings.open.clone().setConsumerId(UUID.randomUUID().toString()).build();
+    positions = settings.positions;
+    this.handler = handler;
+  }
+
+  @Override
+  void run() throws Exception {
+    var backoff =
+        new Backoff(
+            name, Reason.ABORTED); // the last commit came too late, so the member joins again
+    while (!stopping) {
+      if (!backoff.due()) {
+        signal.await();
+        continue;
+      }
+      var call = new Call<>(client.servers, APIGrpc.getConsumeMethod(), signal);
+      try {
+        call.send(ConsumeRequest.newBuilder().setOpen(open).build());
+        read(call);
+      } finally {
+        Thread.interrupted(); // a handler that has set the flag must not prevent leaving
+        call.finish(signal, Call.SILENCE_MS); // the server stores the commits, and leaves the group
+      }
+      if (call.answered()) {
+        backoff.reset();
+      }
+      if (!stopping && !backoff.retry(call.end())) {
+        throw call.end();
+      }
+    }
+  }
+
+  /**
+   * Responses that are left when the call ends are dropped, because they cannot be committed and
+   * will come again.
+   */
+  private void read(Call<ConsumeRequest, ConsumeResponse> call) throws Exception {
+    while (!stopping && call.end() == null) {
+      ConsumeResponse response = call.poll();
+      if (response != null) {
+        call.send(handle(response));
+        call.resetSilence(); // heartbeats come only while everything is committed
+      } else {
+        signal.await();
+        call.watch(Call.SILENCE_MS);
+      }
+    }
+  }
+
+  private ConsumeRequest handle(ConsumeResponse response) throws Exception {
+    var commit = ConsumeRequest.newBuilder().setCommit(response.getId());
+    String stream = response.getStream();
+    int partition = response.getPartition();
+    switch (response.getKind()) {
+      case RECORDS -> {
+        if (response.getRecordsCount() > 0) {
+          handler.handle(
+              response.getRecordsList().stream()
+                  .map(each -> StoredMessage.of(stream, partition, each))
+                  .toList());
+        }
+      }
+      case ASSIGNED -> {
+        if (positions != null) {
+          long offset = positions.nextOffset(stream, partition);
+          commit.addStartsBuilder().setStream(stream).setPartition(partition).setOffset(offset);
+        }
+      }
+      case GAP ->
+          Client.LOG.log(
+              Level.WARNING,
+              "%s: offsets %d to %d of %s/%d were removed unread"
+                  .formatted(
+                      name, response.getGapFirst(), response.getGapNext() - 1, stream, partition));
+      default -> {}
+    }
+    return commit.build();
+  }
+}

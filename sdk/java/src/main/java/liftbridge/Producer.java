@@ -1,0 +1,441 @@
+package liftbridge;
+
+import io.grpc.CallOptions;
+import io.grpc.Metadata;
+import java.security.SecureRandom;
+import java.time.Duration;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Comparator;
+import java.util.Deque;
+import java.util.List;
+import java.util.NavigableMap;
+import java.util.TreeMap;
+import java.util.concurrent.CompletableFuture;
+import liftbridge.proto.APIGrpc;
+import liftbridge.proto.AckPolicy;
+import liftbridge.proto.BatchMessage;
+import liftbridge.proto.PublishBatchRequest;
+import liftbridge.proto.PublishBatchResponse;
+import liftbridge.proto.PublishRequest.Partitioning;
+
+/**
+ * Publishes to one stream, and stores each message once and in the order of its key. Threads can
+ * share a producer, and closing it waits for all results.
+ *
+ * <p>A message gets its number when it is accepted, and keeps it. When a call ends, the next one
+ * resends what is unanswered in the order of the numbers, by which the partition leaders recognize
+ * what they have stored.
+ */
+public final class Producer extends Task {
+  private static final int MAX_BATCH_BYTES = 512 << 10;
+  private static final int MAX_BATCH_MESSAGES = 10_000;
+  private static final int MAX_SMALL_BATCHES =
+      4; // with more requests in flight, only full batches are sent
+  private static final int MAX_UNACKED = 60_000; // a server stops reading at 65,536 messages
+  private static final int MESSAGE_OVERHEAD =
+      200; // bytes of heap, so that the buffer also bounds empty messages
+  private static final long MAX_SILENCE_MS =
+      40_000; // a server answers or ends the call within 30 s
+
+  private record Pending(
+      BatchMessage message, long number, long deadline, CompletableFuture<Ack> result) {
+    int size() {
+      return message.getSerializedSize();
+    }
+  }
+
+  /** Messages with consecutive numbers. */
+  private record Batch(List<Pending> messages, long firstSentAt) {
+    long number() {
+      return messages.get(0).number;
+    }
+
+    long size() {
+      return messages.stream().mapToLong(Pending::size).sum();
+    }
+
+    Batch slice(int from, int to) {
+      return new Batch(List.copyOf(messages.subList(from, to)), firstSentAt);
+    }
+  }
+
+  private final long id = new SecureRandom().nextLong() | 1; // never 0
+  private final String stream;
+  private final CallOptions options;
+  private final long bufferBytes;
+  private final long timeoutMs;
+
+  // The lock guards what callers share with the producer's thread. Results are completed without
+  // it.
+  private final Object lock = new Object();
+  private final Deque<Pending> queue = new ArrayDeque<>();
+  private long queuedBytes;
+  private long usedBytes;
+  private long nextNumber;
+  private long settledBelow; // each message with a lower number has its result
+  private boolean ended;
+
+  // Only the producer's thread uses these.
+  private final NavigableMap<Long, Batch> unanswered = new TreeMap<>();
+  private final Backoff backoff;
+  private Call<PublishBatchRequest, PublishBatchResponse> call;
+  private long sentUpTo; // the number of the last batch that was sent in this call
+  private int owed; // responses in this call, also to batches that have timed out
+  private long batchBytes = MAX_BATCH_BYTES;
+  private long silenceMs = Call.SILENCE_MS;
+  private long releasedBytes;
+  private LiftbridgeException lastError;
+
+  /** The settings of a producer. */
+  public static final class Builder {
+    private final Client client;
+    private final String stream;
+    private boolean compression;
+    private long bufferBytes = 32 << 20;
+    private Duration deliveryTimeout = Duration.ofMinutes(2);
+
+    Builder(Client client, String stream) {
+      this.client = client;
+      this.stream = stream;
+    }
+
+    /** Compresses requests with gzip. The default is false. */
+    public Builder compression(boolean compression) {
+      this.compression = compression;
+      return this;
+    }
+
+    /**
+     * Sets the size of the messages without a result at which {@code send} blocks. The default is
+     * 32 MiB.
+     */
+    public Builder bufferBytes(long bufferBytes) {
+      if (bufferBytes <= 0) {
+        throw new IllegalArgumentException("bufferBytes must be positive");
+      }
+      this.bufferBytes = bufferBytes;
+      return this;
+    }
+
+    /**
+     * Sets when an unanswered message fails with {@code OUTCOME_UNKNOWN}. The default is two
+     * minutes.
+     */
+    public Builder deliveryTimeout(Duration deliveryTimeout) {
+      if (deliveryTimeout.toMillis() <= 0) {
+        throw new IllegalArgumentException("deliveryTimeout must be positive");
+      }
+      this.deliveryTimeout = deliveryTimeout;
+      return this;
+    }
+
+    /** Starts the producer. */
+    public Producer start() {
+      var producer = new Producer(this);
+      producer.launch();
+      return producer;
+    }
+  }
+
+  private Producer(Builder settings) {
+    super(settings.client, "producer of " + settings.stream);
+    stream = settings.stream;
+    options =
+        settings.compression ? CallOptions.DEFAULT.withCompression("gzip") : CallOptions.DEFAULT;
+    bufferBytes = settings.bufferBytes;
+    timeoutMs = settings.deliveryTimeout.toMillis();
+    backoff = new Backoff(name);
+  }
+
+  /**
+   * Accepts a message, after waiting for room in the buffer.
+   *
+   * @return its position, or a {@link LiftbridgeException}. Actions that depend on this future run
+   *     in the producer's thread unless they are asynchronous, so they must not block.
+   * @throws IllegalStateException if the producer is closed
+   */
+  public CompletableFuture<Ack> send(Message message) throws InterruptedException {
+    var encoded =
+        BatchMessage.newBuilder()
+            .setKey(message.key())
+            .setValue(message.value())
+            .putAllHeaders(message.headers())
+            .build();
+    long cost = (long) encoded.getSerializedSize() + MESSAGE_OVERHEAD;
+    var result = new CompletableFuture<Ack>();
+    synchronized (lock) {
+      // The producer's own thread cannot wait, because only it makes room.
+      while (usedBytes > 0
+          && usedBytes + cost > bufferBytes
+          && !stopping
+          && !ended
+          && !inOwnThread()) {
+        lock.wait();
+      }
+      if (stopping || ended) {
+        throw new IllegalStateException("the producer is closed");
+      }
+      queue.add(new Pending(encoded, nextNumber++, Signal.now() + timeoutMs, result));
+      queuedBytes += encoded.getSerializedSize();
+      usedBytes += cost;
+    }
+    signal.raise();
+    return result;
+  }
+
+  /** Waits until each message that was accepted before has its result, which can be a failure. */
+  public void flush() throws InterruptedException {
+    if (inOwnThread()) {
+      throw new IllegalStateException("an action that depends on a result cannot flush");
+    }
+    synchronized (lock) {
+      for (long accepted = nextNumber; settledBelow < accepted; ) {
+        lock.wait();
+      }
+    }
+  }
+
+  @Override
+  void run() throws InterruptedException {
+    try {
+      while (true) {
+        if (call != null) {
+          receive();
+        }
+        expire();
+        boolean closing =
+            stopping; // read first, so that no message can be accepted after the check below
+        if (publishProgress()) {
+          transmit();
+        } else if (closing) {
+          break;
+        }
+        signal.await();
+      }
+      if (call != null) {
+        call.finish(signal, 1_000); // servers and proxies limit how many calls a client may cancel
+      }
+    } finally {
+      synchronized (lock) {
+        ended = true;
+      }
+      failAll(new LiftbridgeException(Reason.OUTCOME_UNKNOWN, "the producer has failed", null));
+      publishProgress();
+      if (call != null) {
+        call.cancel();
+      }
+    }
+  }
+
+  /**
+   * Wakes the callers of send and flush, and returns whether any message still lacks its result.
+   */
+  private boolean publishProgress() {
+    synchronized (lock) {
+      long oldestQueued = queue.isEmpty() ? nextNumber : queue.peek().number;
+      settledBelow = unanswered.isEmpty() ? oldestQueued : unanswered.firstKey();
+      if (releasedBytes > 0) {
+        usedBytes -= releasedBytes;
+        releasedBytes = 0;
+        lock.notifyAll();
+      }
+      return settledBelow < nextNumber;
+    }
+  }
+
+  private void transmit() {
+    if (call == null) {
+      if (!backoff.due()) {
+        return;
+      }
+      var metadata = new Metadata();
+      metadata.put(
+          Call.key("liftbridge-delays"),
+          "1"); // a throttled call then gets notices, and is not silent
+      call =
+          new Call<>(
+              client.servers,
+              APIGrpc.getPublishBatchesMethod(),
+              options,
+              metadata,
+              Integer.MAX_VALUE,
+              signal);
+      sentUpTo = -1;
+      owed = 0;
+    }
+    while (call.ready()) {
+      var resent = unanswered.higherEntry(sentUpTo);
+      Batch batch = resent != null ? resent.getValue() : nextBatch();
+      if (batch == null) {
+        break;
+      }
+      unanswered.put(batch.number(), batch);
+      sentUpTo = batch.number();
+      var request =
+          PublishBatchRequest.newBuilder()
+              .setStream(stream)
+              .setPartition(Partitioning.PARTITION_BY_KEY_VALUE)
+              .setAckPolicy(AckPolicy.ALL)
+              .setCorrelationId(Long.toString(batch.number()))
+              .setProducer(id)
+              .setNumber(batch.number())
+              .setUnacked((int) (batch.number() - unanswered.firstKey()))
+              .setAge(resent == null ? 0 : (int) Math.max(1, Signal.now() - batch.firstSentAt));
+      batch.messages.forEach(pending -> request.addMessages(pending.message));
+      call.send(request.build());
+      owed++;
+    }
+  }
+
+  /** Takes a batch from the queue, or returns null if it is better to gather more messages. */
+  private Batch nextBatch() {
+    synchronized (lock) {
+      boolean full = queuedBytes >= batchBytes || queue.size() >= MAX_BATCH_MESSAGES;
+      if (queue.isEmpty()
+          || (!full && unanswered.size() >= MAX_SMALL_BATCHES)
+          || (!unanswered.isEmpty() && queue.peek().number - unanswered.firstKey() > MAX_UNACKED)) {
+        return null;
+      }
+      var messages = new ArrayList<Pending>();
+      long size = 0;
+      do {
+        size += queue.peek().size();
+        messages.add(queue.remove());
+      } while (!queue.isEmpty()
+          && messages.size() < MAX_BATCH_MESSAGES
+          && size + queue.peek().size() <= batchBytes);
+      queuedBytes -= size;
+      return new Batch(messages, Signal.now());
+    }
+  }
+
+  private void receive() {
+    if (owed == 0 && call.ready()) {
+      call.resetSilence();
+    }
+    call.watch(silenceMs);
+    LiftbridgeException end = call.end();
+    for (PublishBatchResponse response; (response = call.poll()) != null; ) {
+      backoff.reset();
+      silenceMs = Call.SILENCE_MS;
+      lastError = null;
+      if (!response.hasDelay()) {
+        owed--;
+        settle(response);
+      }
+    }
+    if (end == null) {
+      return;
+    }
+    if (call.silent()) {
+      silenceMs =
+          Math.min(2 * silenceMs, MAX_SILENCE_MS); // on a narrow link, one request can take longer
+    }
+    call = null;
+    lastError = end;
+    if (end.is(Reason.MESSAGE_TOO_LARGE)) {
+      shrinkLargest(end);
+    } else if (!backoff.retry(end)) {
+      failAll(end);
+    }
+  }
+
+  private void settle(PublishBatchResponse response) {
+    Batch batch = unanswered.get(Long.parseLong(response.getCorrelationId()));
+    if (batch == null) {
+      return; // it has timed out
+    }
+    if (response.hasError()) {
+      var error = LiftbridgeException.of(response.getError());
+      batch.messages.forEach(pending -> pending.result.completeExceptionally(error));
+    }
+    for (var refusal : response.getRefusalsList()) {
+      var error = LiftbridgeException.of(refusal.getError());
+      refusal
+          .getIndexesList()
+          .forEach(index -> batch.messages.get(index).result.completeExceptionally(error));
+    }
+    for (int index = 0; index < batch.messages.size(); index++) {
+      var result = batch.messages.get(index).result;
+      if (!result.isDone()) {
+        result.complete(new Ack(response.getPartitions(index), response.getOffsets(index)));
+      }
+    }
+    unanswered.remove(batch.number());
+    release(batch.messages);
+  }
+
+  /** The server does not say which request was too large, but the largest one certainly is. */
+  private void shrinkLargest(LiftbridgeException error) {
+    var largest = unanswered.values().stream().max(Comparator.comparingLong(Batch::size));
+    if (largest.isEmpty()) {
+      return;
+    }
+    Batch batch = unanswered.remove(largest.get().number());
+    int count = batch.messages.size();
+    if (count == 1) {
+      fail(batch.messages, error);
+      return;
+    }
+    batchBytes = Math.min(batchBytes, batch.size() / 2);
+    for (Batch half : List.of(batch.slice(0, count / 2), batch.slice(count / 2, count))) {
+      unanswered.put(half.number(), half);
+    }
+  }
+
+  /** Fails the messages whose delivery timeout has passed, which are always the oldest ones. */
+  private void expire() {
+    long now = Signal.now();
+    var expired = new ArrayList<Pending>();
+    while (!unanswered.isEmpty()) {
+      List<Pending> oldest = unanswered.firstEntry().getValue().messages;
+      if (oldest.get(oldest.size() - 1).deadline > now) {
+        // The batch stays whole for the sake of its younger messages, because a response refers to
+        // indexes.
+        oldest.stream()
+            .takeWhile(pending -> pending.deadline <= now)
+            .filter(pending -> !pending.result.isDone())
+            .forEach(pending -> pending.result.completeExceptionally(timedOut()));
+        break;
+      }
+      expired.addAll(unanswered.pollFirstEntry().getValue().messages);
+    }
+    expired.addAll(dequeueUntil(now));
+    if (!expired.isEmpty()) {
+      fail(expired, timedOut());
+    }
+  }
+
+  private LiftbridgeException timedOut() {
+    String text =
+        "no response within " + timeoutMs + " ms, so it is unknown whether the message is stored";
+    return new LiftbridgeException(Reason.OUTCOME_UNKNOWN, text, lastError);
+  }
+
+  private List<Pending> dequeueUntil(long deadline) {
+    var removed = new ArrayList<Pending>();
+    synchronized (lock) {
+      while (!queue.isEmpty() && queue.peek().deadline <= deadline) {
+        queuedBytes -= queue.peek().size();
+        removed.add(queue.remove());
+      }
+    }
+    return removed;
+  }
+
+  private void failAll(LiftbridgeException error) {
+    unanswered.values().forEach(batch -> fail(batch.messages, error));
+    unanswered.clear();
+    fail(dequeueUntil(Long.MAX_VALUE), error);
+  }
+
+  private void fail(List<Pending> messages, LiftbridgeException error) {
+    messages.forEach(pending -> pending.result.completeExceptionally(error));
+    release(messages);
+  }
+
+  private void release(List<Pending> messages) {
+    messages.forEach(pending -> releasedBytes += pending.size() + MESSAGE_OVERHEAD);
+  }
+}

@@ -1,0 +1,75 @@
+package liftbridge;
+
+import java.lang.System.Logger.Level;
+import java.util.concurrent.CompletableFuture;
+
+/** Something that runs in a daemon thread of its own, until it is closed or fails. */
+public abstract sealed class Task implements AutoCloseable
+    permits Producer, Subscription, Member, Worker {
+  final Client client;
+  final String name;
+  final Signal signal = new Signal();
+  volatile boolean stopping;
+  private final CompletableFuture<Void> done = new CompletableFuture<>();
+  private final Thread thread;
+
+  Task(Client client, String name) {
+    this.client = client;
+    this.name = name;
+    thread = newThread(this::runAndReport);
+  }
+
+  abstract void run() throws Exception;
+
+  final Thread newThread(Runnable body) {
+    var created = new Thread(body, "liftbridge " + name);
+    created.setDaemon(true);
+    return created;
+  }
+
+  final void launch() {
+    client.register(this);
+    thread.start();
+  }
+
+  boolean inOwnThread() {
+    return Thread.currentThread() == thread;
+  }
+
+  private void runAndReport() {
+    try {
+      run();
+      done.complete(null);
+    } catch (Throwable error) {
+      Client.LOG.log(Level.ERROR, name + " has failed", error);
+      done.completeExceptionally(error);
+    } finally {
+      client.unregister(this);
+    }
+  }
+
+  /**
+   * Returns a future that completes after {@link #close}, or fails with the error that has ended
+   * the task.
+   */
+  public final CompletableFuture<Void> done() {
+    return done.copy();
+  }
+
+  /**
+   * Finishes the work that has begun, and ends the task. It waits for that, unless a handler of
+   * this task calls it or the caller is interrupted. Only {@link #done} reports failures.
+   */
+  @Override
+  public final void close() {
+    stopping = true;
+    signal.raise();
+    if (!inOwnThread()) {
+      try {
+        thread.join();
+      } catch (InterruptedException interrupted) {
+        Thread.currentThread().interrupt();
+      }
+    }
+  }
+}
