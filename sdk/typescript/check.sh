@@ -1,0 +1,7 @@
+#!/bin/sh
+# Lints the library and runs its unit tests, which need no server.
+set -eu
+cd "$(dirname "$0")"
+npm ci --no-audit --no-fund --prefer-offline
+npm run lint
+npm test

@@ -1,0 +1,136 @@
+// Opens calls at the current server, and moves on to the next address after an error of the class reconnect.
+//
+// Calls that are running stay where they are. If several fail together, only the first causes a move.
+import * as grpc from "@grpc/grpc-js";
+import { Call, type Method, SILENCE_SECONDS } from "./call.js";
+import { Connection } from "./connection.js";
+import { LiftbridgeError } from "./errors.js";
+import { type Log, onAbort, Retries } from "./retries.js";
+
+const MAX_CALLS = 90; // on one connection; proxies allow 100 by default
+const AVOID_SILENT_MS = 30_000;
+
+export interface ClientOptions {
+  /** One or more addresses, as `HOST:PORT`. They are tried in this order. */
+  servers: string | string[];
+  /** Turns TLS on. The values are PEM, not file names. Without `ca`, Node's authorities are trusted. */
+  tls?: boolean | { ca?: string | Buffer; cert?: string | Buffer; key?: string | Buffer };
+  /** Is asked for a token before each call. It needs `tls`. */
+  token?: () => string | Promise<string>;
+  /** Gets warnings, such as the causes of retries. They go to `console.warn` by default. */
+  log?: Log;
+}
+
+interface OpenOptions {
+  /** Cancels the call. */
+  signal: AbortSignal;
+  headers?: Record<string, string>;
+  timeoutMs?: number;
+  /** Gives the call a connection of its own with these options. */
+  channel?: grpc.ChannelOptions;
+}
+
+export class Transport {
+  readonly log: Log;
+  readonly #addresses: string[];
+  readonly #credentials: grpc.ChannelCredentials;
+  readonly #token: ClientOptions["token"];
+  readonly #avoidedUntil = new Map<string, number>();
+  #moves = 0;
+  #shared: Connection | undefined;
+
+  constructor({ servers, tls, token, log }: ClientOptions) {
+    this.#addresses = [servers].flat();
+    if (!this.#addresses.length || !this.#addresses.every(Boolean)) throw new TypeError("servers needs an address");
+    if (token && !tls) throw new TypeError("a token needs tls, because others could read it otherwise");
+    const { ca, key, cert } = typeof tls === "object" ? tls : {};
+    const [authority, privateKey, chain] = [ca, key, cert].map((pem) => (pem ? Buffer.from(pem) : null));
+    this.#credentials = tls
+      ? grpc.credentials.createSsl(authority, privateKey, chain)
+      : grpc.credentials.createInsecure();
+    this.#token = token;
+    this.log = log ?? ((message) => console.warn(`liftbridge: ${message}`));
+  }
+
+  /** Returns a new connection to the current server, which the caller has to release. */
+  connect(options?: grpc.ChannelOptions): Connection {
+    return new Connection(this.#addresses[0], this.#credentials, options);
+  }
+
+  async metadata(headers: Record<string, string> = {}): Promise<grpc.Metadata> {
+    const metadata = grpc.Metadata.fromHttp2Headers(headers);
+    try {
+      if (this.#token) metadata.set("authorization", `Bearer ${(await this.#token()).trim()}`);
+    } catch (cause) {
+      // The text of the cause could contain the token.
+      throw new LiftbridgeError("UNAUTHENTICATED", "the token function has returned no usable token", { cause });
+    }
+    return metadata;
+  }
+
+  async open<In, Out>(method: Method<In, Out>, options: OpenOptions): Promise<Call<In, Out>> {
+    const { signal, headers, timeoutMs, channel } = options;
+    let undo = () => {};
+    const metadata = await new Promise<grpc.Metadata>((resolve, reject) => {
+      undo = onAbort(signal, () => reject(signal.reason));
+      this.metadata(headers).then(resolve, reject);
+    }).finally(() => undo());
+    signal.throwIfAborted();
+
+    const moves = this.#moves;
+    const connection = channel ? this.connect(channel) : this.#share();
+    const deadline = timeoutMs ? Date.now() + timeoutMs : Infinity;
+    const call = new Call(connection, method, metadata, { deadline }, () => {
+      undo();
+      if (call.wasSilent) this.#avoidedUntil.set(connection.address, performance.now() + AVOID_SILENT_MS);
+      if (call.error?.errorClass === "reconnect" && moves === this.#moves) this.#move();
+      connection.release();
+    });
+    undo = onAbort(signal, () => call.cancel());
+    return call;
+  }
+
+  /** Makes a unary call. It retries until the signal aborts, or gives up at the first error after `retryMs`. */
+  async unary<In, Out>(method: Method<In, Out>, request: In, signal: AbortSignal, retryMs = Infinity): Promise<Out> {
+    method.requestSerialize(request); // grpc-js would report an invalid request like a failure of the network
+    const retries = new Retries(method.path, this.log);
+    const giveUpAt = performance.now() + retryMs;
+    for (;;) {
+      try {
+        // Without a deadline, Publish would not wait for the ack.
+        const call = await this.open(method, { signal, timeoutMs: 1000 * (SILENCE_SECONDS + 1) });
+        void call.write(request);
+        call.end();
+        let result: Out | undefined;
+        for await (const response of call) result = response;
+        if (result) return result;
+        throw new LiftbridgeError("INTERNAL", "the call has ended without a response");
+      } catch (error) {
+        if (performance.now() > giveUpAt) throw error;
+        await retries.wait(error, signal);
+        signal.throwIfAborted();
+      }
+    }
+  }
+
+  /** Closes the shared connection once its calls have ended. */
+  disconnect(): void {
+    this.#shared?.release();
+    this.#shared = undefined;
+  }
+
+  #share(): Connection {
+    if (this.#shared && this.#shared.users > MAX_CALLS) this.disconnect();
+    this.#shared ??= this.connect();
+    this.#shared.users++;
+    return this.#shared;
+  }
+
+  #move(): void {
+    this.#moves++;
+    this.disconnect();
+    const now = performance.now();
+    const next = this.#addresses.findIndex((each, index) => index > 0 && (this.#avoidedUntil.get(each) ?? 0) <= now);
+    this.#addresses.push(...this.#addresses.splice(0, Math.max(next, 1)));
+  }
+}

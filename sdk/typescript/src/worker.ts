@@ -1,0 +1,142 @@
+// A queue worker, which shares its handlers and its credit among the partitions of a stream.
+import { randomUUID } from "node:crypto";
+import { inspect } from "node:util";
+import { APIService } from "./generated/api.js";
+import { Open } from "./generated/queue.js";
+import { onAbort, sleep } from "./retries.js";
+import type { Transport } from "./transport.js";
+import { type Job, type Outcome, type Scheduler, WorkerPartition } from "./worker-partition.js";
+
+const MAX_CREDIT = 10_000;
+const MAX_REASON_LENGTH = 1000;
+const METADATA_INTERVAL_MS = 5000;
+const LEAVE_MS = 15_000;
+
+/** A handler throws this if its job can never succeed. The job becomes a dead letter at once. */
+export class RejectJobError extends Error {
+  override readonly name = "RejectJobError";
+}
+
+export interface WorkOptions {
+  stream: string;
+  group: string;
+  /** The job is done when it returns or its promise resolves. If it fails, the job is retried later. */
+  handler(job: Job): unknown;
+  /** How many jobs run at a time. The default is 1. */
+  concurrency?: number;
+  /** The worker loses its jobs if it is dead, cut off or blocks the event loop for this long. The default is 10 s. */
+  leaseMs?: number;
+  /** Stops the worker, which finishes the jobs that are running. */
+  signal?: AbortSignal;
+}
+
+/** Returns how many jobs a worker has to hold so that its handlers never wait for the server. */
+export function creditFor(concurrency: number, roundTripMs: number, jobMs: number): number {
+  return Math.min(Math.round(concurrency * (1 + (2 * roundTripMs + 25) / jobMs)), MAX_CREDIT);
+}
+
+export class Worker implements Scheduler {
+  readonly #concurrency: number;
+  readonly #partitions: WorkerPartition[] = [];
+  readonly #running = new Set<{ began: number; ended: Promise<void> }>();
+  readonly #stop = new AbortController();
+  #jobMs: number | undefined;
+  #turn = 0;
+
+  constructor(
+    private readonly transport: Transport,
+    private readonly options: WorkOptions,
+  ) {
+    this.#concurrency = options.concurrency ?? 1;
+    if (!Number.isInteger(this.#concurrency) || this.#concurrency < 1) {
+      throw new RangeError("concurrency must be a positive integer");
+    }
+    if (typeof options.handler !== "function") throw new TypeError("a worker needs a handler");
+  }
+
+  async run(stop: AbortSignal): Promise<void> {
+    const { stream, group, leaseMs } = this.options;
+    const open = Open.create({ stream, group, leaseMs, worker: randomUUID() });
+    Open.encode(open); // grpc-js would report an invalid request like a failure of the network
+    const undo = onAbort(stop, () => this.#stop.abort());
+    const signal = this.#stop.signal;
+    const errors: unknown[] = [];
+    const calls: Promise<void>[] = [];
+    const fail = (error: unknown) => {
+      errors.push(error);
+      this.#stop.abort();
+    };
+    try {
+      while (!signal.aborted) {
+        const known = await this.transport.unary(APIService.fetchMetadata, { streams: [stream], groups: [] }, signal);
+        // The call for partition 0 reports a missing stream.
+        const count = Object.keys(known.streamMetadata.at(0)?.partitions ?? {}).length || 1;
+        while (this.#partitions.length < count) {
+          const partition = new WorkerPartition(this.transport, this, { ...open, partition: this.#partitions.length });
+          this.#partitions.push(partition);
+          calls.push(partition.run().catch(fail));
+        }
+        await sleep(METADATA_INTERVAL_MS, signal);
+      }
+    } catch (error) {
+      if (!signal.aborted) fail(error);
+    }
+    undo();
+    for (const partition of this.#partitions) void partition.send(); // withdraws the credit and releases the reserve
+    await Promise.all([...this.#running].map((job) => job.ended));
+    for (const partition of this.#partitions) partition.leave();
+    const timer = setTimeout(() => this.#partitions.forEach((partition) => partition.abandon()), LEAVE_MS);
+    await Promise.all(calls);
+    clearTimeout(timer);
+    if (errors.length) throw errors[0];
+  }
+
+  creditOf(partition: WorkerPartition): number {
+    if (this.#stop.signal.aborted) return 0;
+    if (!partition.isActive) return partition.running + 1;
+    // If even the newest job has run longer than the average, jobs have become slower.
+    const newest = [...this.#running].at(-1);
+    const isFull = newest && this.#running.size === this.#concurrency;
+    const jobMs = Math.max(this.#jobMs ?? Infinity, isFull ? performance.now() - newest.began : 0.01);
+    const total = creditFor(this.#concurrency, partition.roundTripMs ?? 0, jobMs);
+    const share = Math.ceil(total / (this.#partitions.filter((each) => each.isActive).length || 1));
+    // The other partitions may not use their shares, which must not leave a handler idle.
+    return Math.min(Math.max(share, partition.running + this.#concurrency - this.#running.size), MAX_CREDIT);
+  }
+
+  startJobs(): void {
+    let tried = 0;
+    while (tried++ < this.#partitions.length && this.#running.size < this.#concurrency && !this.#stop.signal.aborted) {
+      this.#turn = (this.#turn + 1) % this.#partitions.length;
+      const partition = this.#partitions[this.#turn];
+      const job = partition.start();
+      if (!job) continue;
+      tried = 0;
+      const running = {
+        began: performance.now(),
+        ended: this.#handle(partition, job).then((outcome) => {
+          const took = performance.now() - running.began;
+          this.#jobMs = 0.8 * (this.#jobMs ?? took) + 0.2 * took;
+          this.#running.delete(running);
+          partition.finish(job, outcome);
+          this.startJobs();
+          void partition.send();
+        }),
+      };
+      this.#running.add(running);
+    }
+  }
+
+  async #handle(partition: WorkerPartition, job: Job): Promise<Outcome> {
+    await undefined; // lets the jobs that start together share a request
+    await partition.send(); // the start must count even if the job kills the process
+    try {
+      await this.options.handler(job);
+      return { kind: "done" };
+    } catch (error) {
+      const reason = (error instanceof Error ? String(error) : inspect(error)).slice(0, MAX_REASON_LENGTH);
+      this.transport.log(`job ${job.offset} of ${job.stream}/${job.partition} failed: ${reason}`);
+      return { kind: error instanceof RejectJobError ? "reject" : "retry", reason };
+    }
+  }
+}
