@@ -1,0 +1,278 @@
+// Package liftbridge is a client for liftbridge servers, with a producer, subscriptions, members of consumer groups and
+// queue workers. Package pb has the generated stubs for everything else.
+//
+// Any server accepts any call, so the client connects only to the addresses that it was given. A call that fails
+// temporarily, or whose server falls silent, continues at the next address.
+package liftbridge
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"liftbridge.invalid/sdk/pb"
+)
+
+const (
+	connectTimeout     = 3 * time.Second // a frozen server accepts TCP connections, but completes no handshake
+	lookupTimeout      = 2 * time.Second
+	maxResponseBytes   = 72 << 20
+	callsPerConnection = 90 // HAProxy allows 100, and lets further ones wait forever
+)
+
+// Config describes how to reach a cluster. Only Addresses is required.
+type Config struct {
+	// Addresses has the host:port of servers or load balancers. Calls are spread over them.
+	Addresses []string
+	// TLS turns TLS on. It may have a client certificate.
+	TLS *tls.Config
+	// Token is asked for a bearer token at the start of each call, so it should cache one. It needs TLS.
+	Token func(context.Context) (string, error)
+	// Logger gets warnings about retries and removed messages. The default is slog.Default().
+	Logger *slog.Logger
+	// DialOptions are applied after the client's own.
+	DialOptions []grpc.DialOption
+}
+
+// A Client holds the connections to a cluster. It is safe for concurrent use.
+type Client struct {
+	addresses []string
+	options   []grpc.DialOption
+	log       *slog.Logger
+	current   atomic.Uint32 // the turn of the address that the stubs use
+
+	mu          sync.Mutex
+	connections []*connection
+	closed      bool
+
+	leadersMu sync.Mutex
+	leaders   leaders
+}
+
+type connection struct {
+	*grpc.ClientConn
+	address string
+	calls   int // guarded by Client.mu
+}
+
+// NewClient returns a client, which connects when it is first used.
+func NewClient(config Config) (*Client, error) {
+	if len(config.Addresses) == 0 {
+		return nil, errors.New("liftbridge: no address was given")
+	}
+	transport := insecure.NewCredentials()
+	if config.TLS != nil {
+		transport = credentials.NewTLS(config.TLS)
+	}
+	options := []grpc.DialOption{
+		grpc.WithTransportCredentials(transport),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 3 * time.Second}),
+		grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: connectTimeout,
+			Backoff: backoff.Config{BaseDelay: minDelay, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second}}),
+		grpc.WithDisableServiceConfig(),
+		// With gRPC's default buffers and windows, a batch would take many system calls and round trips.
+		grpc.WithWriteBufferSize(512 << 10), grpc.WithReadBufferSize(512 << 10),
+		grpc.WithStaticStreamWindowSize(8 << 20), grpc.WithStaticConnWindowSize(64 << 20),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes)),
+	}
+	if config.Token != nil {
+		if config.TLS == nil {
+			return nil, errors.New("liftbridge: a token needs TLS")
+		}
+		options = append(options, grpc.WithPerRPCCredentials(bearer(config.Token)))
+	}
+	c := &Client{addresses: slices.Clone(config.Addresses), options: append(options, config.DialOptions...),
+		log: cmp.Or(config.Logger, slog.Default())}
+	c.current.Store(otherTurns.next())
+	for _, address := range c.addresses { // reports an invalid address now
+		conn, err := c.acquire(address)
+		if err != nil {
+			return nil, errors.Join(err, c.Close())
+		}
+		c.release(conn)
+	}
+	return c, nil
+}
+
+// Close closes the connections. Close producers and stop consumers first, because they would fail with ErrClosed.
+func (c *Client) Close() (err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, conn := range c.connections {
+		err = errors.Join(err, conn.Close())
+	}
+	c.connections, c.closed = nil, true
+	return err
+}
+
+func (c *Client) acquire(address string) (*connection, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closed {
+		return nil, ErrClosed
+	}
+	for _, conn := range c.connections {
+		if conn.address == address && conn.calls < callsPerConnection {
+			conn.calls++
+			return conn, nil
+		}
+	}
+	opened, err := grpc.NewClient(address, c.options...)
+	if err != nil {
+		return nil, fmt.Errorf("liftbridge: %w", err)
+	}
+	conn := &connection{opened, address, 1}
+	c.connections = append(c.connections, conn)
+	return conn, nil
+}
+
+func (c *Client) release(conn *connection) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	conn.calls--
+}
+
+func (c *Client) address(turn uint32) string { return c.addresses[turn%uint32(len(c.addresses))] }
+
+type bearer func(context.Context) (string, error)
+
+func (bearer) RequireTransportSecurity() bool { return true }
+
+func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
+	token, err := b(ctx)
+	if err != nil {
+		return nil, status.Errorf(codes.Unauthenticated, "no token: %v", err)
+	}
+	return map[string]string{"authorization": "Bearer " + token}, nil
+}
+
+// API returns the generated stub. Its unary calls fail with an *Error and are not retried, but see Call.
+func (c *Client) API() pb.APIClient { return pb.NewAPIClient(stubs{c}) }
+
+// Queue is like API, for the service of work queues.
+func (c *Client) Queue() pb.QueueClient { return pb.NewQueueClient(stubs{c}) }
+
+// stubs sends calls to one address, and moves to the next when an error says that another server may do better.
+type stubs struct{ *Client }
+
+func (s stubs) use(call func(*connection) error) error {
+	turn := s.current.Load()
+	conn, err := s.acquire(s.address(turn))
+	if err != nil {
+		return err
+	}
+	defer s.release(conn)
+	err = call(conn)
+	if failure := asError(err); failure != nil && failure.Class == ClassReconnect {
+		s.current.CompareAndSwap(turn, turn+1)
+	}
+	return err
+}
+
+func (s stubs) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	return s.use(func(conn *connection) error {
+		var trailer metadata.MD
+		err := conn.Invoke(ctx, method, request, response, append(slices.Clip(options), grpc.Trailer(&trailer))...)
+		return callError(err, trailer)
+	})
+}
+
+func (s stubs) NewStream(ctx context.Context, description *grpc.StreamDesc, method string,
+	options ...grpc.CallOption) (stream grpc.ClientStream, err error) {
+	err = s.use(func(conn *connection) error {
+		stream, err = conn.NewStream(ctx, description, method, options...)
+		return callError(err, nil)
+	})
+	return stream, err
+}
+
+// Call makes a unary call of Client.API or Client.Queue, and retries it until it succeeds, fails permanently, or ctx
+// ends. The request must be safe to repeat, so give a Publish or an Append a message id.
+func Call[In, Out any](ctx context.Context, method func(context.Context, In, ...grpc.CallOption) (Out, error),
+	request In) (Out, error) {
+	var retries retries
+	for {
+		attempt, cancel := context.WithTimeout(ctx, 10*time.Second)
+		response, err := method(attempt, request)
+		cancel()
+		if err == nil || !retries.allow(err) {
+			return response, err
+		}
+		if !retries.wait(ctx) {
+			return response, fmt.Errorf("%w; the last attempt has failed with %w", context.Cause(ctx), err)
+		}
+	}
+}
+
+// EnsureStream creates a stream unless one of that name exists, whatever its settings. The subject defaults to the name.
+func (c *Client) EnsureStream(ctx context.Context, request *pb.CreateStreamRequest) error {
+	if request.Subject == "" && len(request.MoreSubjects) == 0 {
+		request = proto.CloneOf(request)
+		request.Subject = request.Name
+	}
+	_, err := Call(ctx, func(ctx context.Context, request *pb.CreateStreamRequest, _ ...grpc.CallOption) (any, error) {
+		response, err := c.API().CreateStream(ctx, request)
+		if failure := asError(err); failure != nil && failure.temporary() {
+			c.log.Warn("liftbridge: cannot create the stream yet", "stream", request.Name, "error", err)
+		}
+		return response, err
+	}, request)
+	if errors.Is(err, ReasonAlreadyExists) {
+		return nil
+	}
+	return err
+}
+
+// leaders is the result of the last lookup, which the calls to all partitions of a stream share.
+type leaders struct {
+	stream    string
+	expires   time.Time
+	addresses map[int32]string
+}
+
+// leadersOf asks a server for the addresses of a stream's leaders. They only save a hop, so a failure returns none.
+func (c *Client) leadersOf(ctx context.Context, address, stream string) map[int32]string {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	c.leadersMu.Lock()
+	defer c.leadersMu.Unlock()
+	if c.leaders.stream == stream && time.Now().Before(c.leaders.expires) {
+		return c.leaders.addresses
+	}
+	conn, err := c.acquire(address)
+	if err != nil {
+		return nil
+	}
+	defer c.release(conn)
+	known, _ := pb.NewAPIClient(conn).FetchMetadata(ctx, &pb.FetchMetadataRequest{Streams: []string{stream}})
+	brokers, addresses := map[string]string{}, map[int32]string{}
+	for _, broker := range known.GetBrokers() {
+		brokers[broker.Id] = net.JoinHostPort(broker.Host, strconv.Itoa(int(broker.Port)))
+	}
+	for _, found := range known.GetStreamMetadata() {
+		for number, partition := range found.Partitions {
+			addresses[number] = brokers[partition.Leader]
+		}
+	}
+	c.leaders = leaders{stream, time.Now().Add(time.Second), addresses}
+	return addresses
+}

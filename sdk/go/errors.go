@@ -1,0 +1,90 @@
+package liftbridge
+
+import (
+	"cmp"
+	"errors"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"liftbridge.invalid/sdk/pb"
+)
+
+// ErrClosed is returned when a producer or its client has been closed.
+var ErrClosed = errors.New("liftbridge: closed")
+
+// A Reason says why something has failed. Test for one with errors.Is(err, ReasonStreamNotFound).
+type Reason string
+
+func (r Reason) Error() string { return string(r) }
+
+// A Class says whether and how to retry.
+type Class string
+
+// The classes of reasons.
+const (
+	ClassPermanent Class = "permanent" // the same request fails until somebody changes something
+	ClassWait      Class = "wait"      // retry with backoff
+	ClassReconnect Class = "reconnect" // retry with backoff on a new call
+)
+
+// An Error is a failed call or a refused message.
+type Error struct {
+	Reason  Reason
+	Class   Class
+	Message string // for people; it changes between releases
+	code    codes.Code
+}
+
+func (e *Error) Error() string { return "liftbridge: " + string(e.Reason) + ": " + e.Message }
+
+// Unwrap returns the reason.
+func (e *Error) Unwrap() error { return e.Reason }
+
+// GRPCStatus lets status.Code find the code of a failed call.
+func (e *Error) GRPCStatus() *status.Status {
+	return status.New(cmp.Or(e.code, codes.Unknown), e.Message)
+}
+
+func (e *Error) temporary() bool { return e.Class != ClassPermanent }
+
+func newError(reason Reason, message string) *Error {
+	return &Error{Reason: reason, Class: cmp.Or(classes[reason], ClassPermanent), Message: message}
+}
+
+func asError(err error) (failure *Error) {
+	errors.As(err, &failure)
+	return failure
+}
+
+var codeReasons = map[codes.Code]Reason{
+	codes.Canceled: ReasonCancelled, codes.Unknown: ReasonUnknown, codes.InvalidArgument: ReasonInvalidArgument,
+	codes.DeadlineExceeded: ReasonDeadlineExceeded, codes.NotFound: ReasonNotFound,
+	codes.AlreadyExists: ReasonAlreadyExists, codes.PermissionDenied: ReasonPermissionDenied,
+	codes.ResourceExhausted: ReasonResourceExhausted, codes.FailedPrecondition: ReasonFailedPrecondition,
+	codes.Aborted: ReasonAborted, codes.OutOfRange: ReasonOutOfRange, codes.Unimplemented: ReasonUnimplemented,
+	codes.Internal: ReasonInternal, codes.Unavailable: ReasonUnavailable, codes.DataLoss: ReasonDataLoss,
+	codes.Unauthenticated: ReasonUnauthenticated,
+}
+
+// callError converts an error of gRPC. One without a reason comes from the network or a proxy, so it is never permanent.
+func callError(err error, trailer metadata.MD) error {
+	if err == nil {
+		return nil
+	}
+	ended := status.Convert(err)
+	failure := newError(cmp.Or(codeReasons[ended.Code()], ReasonUnknown), ended.Message())
+	failure.code = ended.Code()
+	if reasons := trailer.Get("liftbridge-reason"); len(reasons) > 0 {
+		failure.Reason = Reason(reasons[0])
+		failure.Class = cmp.Or(classes[failure.Reason], failure.Class)
+	} else if !failure.temporary() {
+		failure.Class = ClassReconnect
+	}
+	return failure
+}
+
+func refusalError(refusal *pb.PublishAsyncError) *Error {
+	return newError(cmp.Or(Reason(refusal.GetReasonCode()), ReasonBadRequest), refusal.GetMessage())
+}

@@ -1,0 +1,522 @@
+// The producer has one rule: when its call ends, it reconnects and resends what is unanswered, in order.
+//
+// Invariants:
+//   - A message gets its number when it is accepted, and keeps it in every resend and split.
+//   - The queue holds all requests whose results are not reported yet, in the order of their numbers.
+//   - Only the last request can be open for more messages. The bytes of a sealed one never change.
+
+package liftbridge
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+	"unicode/utf8"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/proto"
+
+	"liftbridge.invalid/sdk/pb"
+)
+
+const (
+	maxRequestBytes    = 768 << 10
+	maxRequestMessages = 10_000
+	maxInFlight        = 64
+	// linger is how long a request gathers messages while others are in flight. A server's cost is mostly for each
+	// request and partition, so few large requests are much cheaper than many small ones.
+	linger = 20 * time.Millisecond
+)
+
+// ProducerConfig describes a producer. Only Stream is required.
+type ProducerConfig struct {
+	Stream string
+	// MaxBufferedBytes and MaxBufferedMessages limit the messages whose results are not reported yet. Produce blocks
+	// beyond them. The defaults are 32 MiB and 100,000.
+	MaxBufferedBytes, MaxBufferedMessages int
+	// DeliveryTimeout is the time after which an unanswered message fails with ReasonOutcomeUnknown. The default is
+	// two minutes.
+	DeliveryTimeout time.Duration
+	// Compress turns on zstd for the requests.
+	Compress bool
+}
+
+// An Ack says where a message is stored.
+type Ack struct {
+	Partition int32
+	Offset    int64
+}
+
+// A Producer stores each message once and in the order of its key. It is safe for concurrent use.
+type Producer struct {
+	client  *Client
+	config  ProducerConfig
+	id      uint64
+	stop    context.CancelFunc
+	running sync.WaitGroup
+	// These wake the goroutines that send requests and report results.
+	sendable, reportable chan struct{}
+
+	mu            sync.Mutex
+	queue         []*request
+	accepted      uint64 // the number of the next message
+	reported      uint64 // the number of the first message in the queue
+	flushUntil    uint64 // the messages below this number do not linger
+	bufferedBytes int
+	requestBytes  int           // the size at which a request is full
+	progress      chan struct{} // closed and replaced when results have been reported
+	closed        bool
+	lastFailure   error // of the last call, unless a response has arrived since
+}
+
+type request struct {
+	number    uint64
+	callbacks []func(Ack, error)
+	size      int
+	open      *[]byte    // the encoded messages, until the request is sealed
+	sealed    mem.Buffer // gRPC holds its own reference while it writes this
+	created   time.Time
+	firstSent time.Time
+	sentIn    *call
+	// One of these settles the request.
+	response *pb.PublishBatchResponse
+	err      error
+}
+
+func (r *request) settled() bool { return r.response != nil || r.err != nil }
+
+func (r *request) seal() {
+	if r.open != nil {
+		r.sealed, r.open = mem.NewBuffer(r.open, requestBuffers), nil
+	}
+}
+
+// NewProducer starts a producer, which must be closed.
+func (c *Client) NewProducer(config ProducerConfig) (*Producer, error) {
+	if config.Stream == "" || !utf8.ValidString(config.Stream) {
+		return nil, errors.New("liftbridge: a producer needs the name of a stream")
+	} else if config.MaxBufferedBytes < 0 || config.MaxBufferedMessages < 0 || config.DeliveryTimeout < 0 {
+		return nil, errors.New("liftbridge: the limits of a producer must not be negative")
+	}
+	config.MaxBufferedBytes = cmp.Or(config.MaxBufferedBytes, 32<<20)
+	config.MaxBufferedMessages = cmp.Or(config.MaxBufferedMessages, 100_000)
+	config.DeliveryTimeout = cmp.Or(config.DeliveryTimeout, 2*time.Minute)
+	ctx, stop := context.WithCancel(context.Background())
+	p := &Producer{client: c, config: config, id: rand.Uint64() | 1, stop: stop,
+		sendable: make(chan struct{}, 1), reportable: make(chan struct{}, 1), progress: make(chan struct{}),
+		requestBytes: min(maxRequestBytes, config.MaxBufferedBytes/2)}
+	p.running.Go(func() { p.publish(ctx) })
+	p.running.Go(p.report)
+	return p, nil
+}
+
+// Produce copies a message into the buffer, and blocks while that is full. The context limits only this wait.
+//
+// Unless Produce returns an error, done is called exactly once with the result. Callbacks run one at a time in the order
+// of their messages, so they must not wait for Produce, Flush or Close. If done is nil, a failure is only logged.
+func (p *Producer) Produce(ctx context.Context, message Message, done func(Ack, error)) error {
+	for i := range message.Headers {
+		if !utf8.ValidString(message.Headers[i].Key) { // the server could not decode the whole request
+			return newError(ReasonBadRequest, "the name of a header is not UTF-8")
+		}
+	}
+	length := message.size()
+	size := fieldSize(length)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for !p.closed && !p.hasRoom(size) {
+		if err := p.awaitProgress(ctx); err != nil {
+			return err
+		}
+	}
+	if p.closed {
+		return ErrClosed
+	}
+	r := p.openRequest(size)
+	*r.open = appendMessage(*r.open, &message, length)
+	r.callbacks = append(r.callbacks, done)
+	r.size += size
+	p.bufferedBytes += size
+	p.accepted++
+	// With at most half of the buffer in a request, the next one can fill while this one is in flight.
+	if r.size >= p.requestBytes || len(r.callbacks) >= min(maxRequestMessages, p.config.MaxBufferedMessages/2) {
+		r.seal()
+		signal(p.sendable)
+	}
+	return nil
+}
+
+func (p *Producer) hasRoom(size int) bool {
+	buffered := int(p.accepted - p.reported)
+	return buffered == 0 || buffered < p.config.MaxBufferedMessages && p.bufferedBytes+size <= p.config.MaxBufferedBytes
+}
+
+// openRequest returns a request with room for a message. A large message gets its own, so that it can fail alone.
+func (p *Producer) openRequest(size int) *request {
+	expected := 0
+	if len(p.queue) == 0 {
+		signal(p.reportable) // it starts the delivery timeout
+	} else if last := p.queue[len(p.queue)-1]; last.open != nil && last.size+size <= p.requestBytes {
+		return last
+	} else {
+		last.seal()
+		expected = len(last.callbacks)
+	}
+	r := &request{number: p.accepted, open: requestBuffers.Get(0), created: time.Now(),
+		callbacks: make([]func(Ack, error), 0, expected)}
+	p.queue = append(p.queue, r)
+	signal(p.sendable)
+	return r
+}
+
+// awaitProgress releases the lock while it waits.
+func (p *Producer) awaitProgress(ctx context.Context) error {
+	progress := p.progress
+	p.mu.Unlock()
+	defer p.mu.Lock()
+	select {
+	case <-progress:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// Flush waits until the results of all earlier messages have been reported. It fails only if ctx ends.
+func (p *Producer) Flush(ctx context.Context) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.flushUntil = p.accepted
+	signal(p.sendable)
+	for until := p.accepted; p.reported < until; {
+		if err := p.awaitProgress(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Close flushes and stops the producer. If ctx ends first, the unanswered messages fail with ReasonOutcomeUnknown.
+func (p *Producer) Close(ctx context.Context) error {
+	p.mu.Lock()
+	p.closed = true
+	p.mu.Unlock()
+	err := p.Flush(ctx)
+	p.failAll(newError(ReasonOutcomeUnknown, "the producer was closed before the answer; the message may be stored"))
+	p.stop()
+	p.running.Wait()
+	return err
+}
+
+func (p *Producer) failAll(err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, r := range p.queue {
+		p.settle(r, nil, err)
+	}
+	signal(p.reportable)
+}
+
+func (p *Producer) settle(r *request, response *pb.PublishBatchResponse, err error) {
+	if !r.settled() {
+		r.seal()
+		r.sealed.Free()
+		r.sealed, r.response, r.err = nil, response, err
+		signal(p.reportable)
+		signal(p.sendable)
+	}
+}
+
+// report runs the callbacks, and fails requests at their delivery timeout.
+func (p *Producer) report() {
+	timeout := time.NewTimer(p.config.DeliveryTimeout)
+	defer timeout.Stop()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for !p.closed || len(p.queue) > 0 {
+		if len(p.queue) > 0 {
+			r := p.queue[0]
+			left := p.config.DeliveryTimeout - time.Since(r.created)
+			if left <= 0 {
+				p.settle(r, nil, p.timeoutError())
+			}
+			if r.settled() {
+				p.queue[0], p.queue = nil, p.queue[1:]
+				p.mu.Unlock()
+				p.runCallbacks(r)
+				p.mu.Lock()
+				p.reported += uint64(len(r.callbacks))
+				p.bufferedBytes -= r.size
+				close(p.progress)
+				p.progress = make(chan struct{})
+				continue
+			}
+			timeout.Reset(left)
+		}
+		p.mu.Unlock()
+		select {
+		case <-p.reportable:
+		case <-timeout.C:
+		}
+		p.mu.Lock()
+	}
+}
+
+func (p *Producer) timeoutError() error {
+	message := fmt.Sprintf("no answer came within %v, so it is unknown whether the message is stored", p.config.DeliveryTimeout)
+	if p.lastFailure != nil {
+		message += fmt.Sprintf(" (%v)", p.lastFailure)
+	}
+	return newError(ReasonOutcomeUnknown, message)
+}
+
+func (p *Producer) runCallbacks(r *request) {
+	offsets, partitions := r.response.GetOffsets(), r.response.GetPartitions()
+	failure := r.err
+	if r.response.GetError() != nil {
+		failure = refusalError(r.response.Error)
+	} else if failure == nil && len(offsets) != len(r.callbacks) {
+		failure = newError(ReasonOutcomeUnknown, "the response has the wrong number of offsets")
+	}
+	refused := map[int]error{}
+	for _, refusal := range r.response.GetRefusals() {
+		err := refusalError(refusal.Error)
+		for _, index := range refusal.Indexes {
+			refused[int(index)] = err
+		}
+	}
+	var unheard error
+	for i, done := range r.callbacks {
+		ack, err := Ack{Partition: -1, Offset: -1}, failure
+		if err == nil && len(refused) > 0 {
+			err = refused[i]
+		}
+		if err == nil {
+			if ack = (Ack{Offset: offsets[i]}); i < len(partitions) {
+				ack.Partition = partitions[i]
+			}
+		}
+		if done != nil {
+			done(ack, err)
+		} else if err != nil {
+			unheard = err
+		}
+	}
+	if unheard != nil {
+		p.client.log.Error("liftbridge: messages have failed", "stream", p.config.Stream, "error", unheard)
+	}
+}
+
+// publish keeps a call open while there are messages. A permanent error fails those that are buffered, and later ones
+// get a new call, because somebody may have corrected the cause.
+func (p *Producer) publish(ctx context.Context) {
+	plan := plan{name: "producer", stream: p.config.Stream, turns: &producerTurns, leader: func(leaders map[int32]string) string {
+		if len(leaders) > 1 {
+			return ""
+		}
+		return leaders[0]
+	}}
+	for p.awaitMessages(ctx) {
+		err := p.client.persist(ctx, plan, func(c *call) error { return p.attempt(ctx, c) })
+		if err != nil && !(errors.Is(err, ReasonMessageTooLarge) && p.shrink(err)) {
+			p.failAll(err)
+		}
+	}
+}
+
+func (p *Producer) awaitMessages(ctx context.Context) bool {
+	for ctx.Err() == nil {
+		p.mu.Lock()
+		waiting := p.oldestUnanswered() != nil
+		p.mu.Unlock()
+		if waiting {
+			return true
+		}
+		select {
+		case <-p.sendable:
+		case <-ctx.Done():
+		}
+	}
+	return false
+}
+
+func (p *Producer) oldestUnanswered() *request {
+	for _, r := range p.queue {
+		if !r.settled() {
+			return r
+		}
+	}
+	return nil
+}
+
+func (p *Producer) attempt(ctx context.Context, c *call) (err error) {
+	// Close has settled all requests by now. Servers and proxies limit how many calls a client may cancel, so the call
+	// gets a moment to end by itself.
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(time.Second, func() { c.cancel(nil) }) })()
+	var options []grpc.CallOption
+	if p.config.Compress {
+		options = append(options, grpc.UseCompressor(zstdName))
+	}
+	// The notices of delays tell a server that throttles from one that hangs.
+	if err = c.open(pb.API_PublishBatches_FullMethodName, []string{"liftbridge-delays", "1"}, options...); err == nil {
+		var sending sync.WaitGroup
+		sending.Go(func() { p.send(ctx, c) })
+		err = p.receive(c)
+		c.cancel(nil)
+		sending.Wait()
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.lastFailure = err
+	if p.oldestUnanswered() == nil {
+		return nil
+	}
+	return err
+}
+
+func (p *Producer) send(ctx context.Context, c *call) {
+	lingered := time.NewTimer(linger)
+	defer lingered.Stop()
+	for c.ctx.Err() == nil {
+		encoded, wait := p.nextRequest(c)
+		if encoded != nil {
+			if !c.send(encoded) {
+				return
+			}
+			continue
+		} else if wait > 0 {
+			lingered.Reset(wait)
+		}
+		select {
+		case <-p.sendable:
+		case <-lingered.C:
+		case <-c.ctx.Done():
+		case <-ctx.Done():
+			_ = c.CloseSend() // it never fails
+			return
+		}
+	}
+}
+
+// nextRequest returns the request to send now, or else how long the open one still lingers.
+func (p *Producer) nextRequest(c *call) (mem.BufferSlice, time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	inFlight := 0
+	for _, r := range p.queue {
+		if r.settled() {
+			continue
+		} else if r.sentIn == c {
+			inFlight++
+			continue
+		}
+		if inFlight >= maxInFlight {
+			break
+		} else if inFlight == 0 {
+			c.expect()
+		} else if wait := linger - time.Since(r.created); wait > 0 && r.open != nil && r.number >= p.flushUntil {
+			return nil, wait
+		}
+		r.sentIn = c
+		return p.encode(r), 0
+	}
+	if inFlight == 0 {
+		c.relax()
+	}
+	return nil, 0
+}
+
+func (p *Producer) encode(r *request) mem.BufferSlice {
+	head := &pb.PublishBatchRequest{Stream: p.config.Stream, Partition: int32(pb.PublishRequest_PARTITION_BY_KEY),
+		AckPolicy: pb.AckPolicy_ALL, CorrelationId: strconv.FormatUint(r.number, 10),
+		Producer: p.id, Number: r.number, Unacked: uint32(r.number - p.oldestUnanswered().number)}
+	if r.firstSent.IsZero() {
+		r.firstSent = time.Now()
+	} else {
+		head.Age = uint32(min(max(time.Since(r.firstSent).Milliseconds(), 1), math.MaxUint32))
+	}
+	encoded, _ := proto.Marshal(head) // NewProducer has checked the only string that could be invalid
+	r.seal()
+	r.sealed.Ref()
+	return mem.BufferSlice{mem.SliceBuffer(encoded), r.sealed}
+}
+
+func (p *Producer) receive(c *call) error {
+	for {
+		response := new(pb.PublishBatchResponse)
+		if err := c.receive(response); err != nil {
+			return err
+		}
+		number, err := strconv.ParseUint(response.CorrelationId, 10, 64)
+		p.mu.Lock()
+		p.lastFailure = nil
+		// A request that has timed out may be gone.
+		i, found := slices.BinarySearchFunc(p.queue, number, func(r *request, n uint64) int { return cmp.Compare(r.number, n) })
+		if found && err == nil && response.Delay == nil {
+			p.settle(p.queue[i], response, nil)
+		}
+		c.expect()
+		signal(p.sendable) // the sender relaxes the watchdog if nothing is in flight
+		p.mu.Unlock()
+	}
+}
+
+// shrink handles a call that has ended because a request was too large. The server does not say which, but the largest
+// one that was sent must be. It fails if it has one message, and otherwise all requests are split to half of its size.
+func (p *Producer) shrink(err error) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	var largest *request
+	for _, r := range p.queue {
+		if !r.settled() && r.sentIn != nil && (largest == nil || r.size > largest.size) {
+			largest = r
+		}
+	}
+	if largest == nil {
+		return false
+	} else if len(largest.callbacks) == 1 {
+		p.settle(largest, nil, err)
+	} else {
+		p.requestBytes = min(p.requestBytes, largest.size/2)
+	}
+	var queue []*request
+	for _, r := range p.queue {
+		r.sentIn = nil
+		if r.settled() || r.size <= p.requestBytes || len(r.callbacks) == 1 {
+			queue = append(queue, r)
+		} else {
+			queue = append(queue, r.split(p.requestBytes)...)
+		}
+	}
+	p.queue = queue
+	return true
+}
+
+func (r *request) split(limit int) (parts []*request) {
+	r.seal()
+	defer r.sealed.Free()
+	rest := r.sealed.ReadOnlyData()
+	var part *request
+	for i, done := range r.callbacks {
+		size := new(field).next(rest)
+		if part == nil || part.size+size > limit {
+			part = &request{number: r.number + uint64(i), open: new([]byte), created: r.created, firstSent: r.firstSent}
+			parts = append(parts, part)
+		}
+		*part.open, rest = append(*part.open, rest[:size]...), rest[size:]
+		part.callbacks = append(part.callbacks, done)
+		part.size += size
+	}
+	for _, part := range parts {
+		part.seal()
+	}
+	return parts
+}

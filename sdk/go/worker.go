@@ -1,0 +1,425 @@
+// The worker follows docs/reference/queue-protocol.md, with one call for each partition and handlers that all share.
+//
+// Invariants:
+//   - A job starts only while the server is known to hold the worker's reserve in its partition.
+//   - A started job stays in its partition's list until it is lost or its result is confirmed, so that a new call can
+//     claim it and repeat the result.
+//   - One lock guards all state. Requests are sent under it, which keeps their sequences in order.
+
+package liftbridge
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"math"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"liftbridge.invalid/sdk/pb"
+)
+
+const (
+	maxCredit = 10_000
+	// partitionsInterval is how often a worker looks for added partitions.
+	partitionsInterval = 3 * time.Second
+	// busyFor is how long a partition keeps its share of the credit after its last job has arrived.
+	busyFor = 2 * time.Second
+)
+
+// ErrReject turns a job into a dead letter at once. A handler returns it, or an error that wraps it.
+var ErrReject = errors.New("the job was rejected")
+
+// A Worker describes a worker of a queue, which is a stream and a group.
+type Worker struct {
+	Stream, Group string
+	// Concurrency is how many jobs run at the same time. The default is 1.
+	Concurrency int
+}
+
+// A Job is a message that a worker has to handle.
+type Job struct {
+	Record
+	Partition int32
+	Delivery  int // 1 the first time
+}
+
+// Work runs the jobs of all partitions, each at least once. If handle fails, its job is retried later.
+//
+// When ctx ends, Work finishes the running jobs, gives the others back and returns nil. After a permanent error, it does
+// the same and returns that error.
+func (c *Client) Work(ctx context.Context, config Worker, handle func(Job) error) error {
+	config.Concurrency = max(config.Concurrency, 1)
+	w := &worker{Worker: config, id: rand.Text(), handle: handle}
+	w.startable.L = &w.mu
+	working, stop := context.WithCancel(ctx)
+	defer stop()
+	connected, disconnect := context.WithCancel(context.WithoutCancel(ctx))
+	defer disconnect()
+	var handlers, calls sync.WaitGroup
+	var failure error
+	var once sync.Once
+	fail := func(err error) {
+		if err != nil {
+			once.Do(func() { failure = err })
+			stop()
+		}
+	}
+	for range config.Concurrency {
+		handlers.Go(w.runJobs)
+	}
+	// Every stream has partition 0, whose call reports a missing stream or permission.
+	for count := 1; working.Err() == nil; count = c.awaitPartitions(working, config.Stream, count, fail) {
+		w.mu.Lock()
+		for len(w.partitions) < count {
+			p := &partition{worker: w, number: int32(len(w.partitions)), started: map[int64]*heldJob{}}
+			w.partitions = append(w.partitions, p)
+			plan := plan{name: "worker", stream: config.Stream, turns: &otherTurns, alsoRetry: []Reason{ReasonAborted},
+				leader: func(leaders map[int32]string) string { return leaders[p.number] }}
+			calls.Go(func() { fail(c.persist(connected, plan, p.attempt)) })
+		}
+		w.mu.Unlock()
+	}
+	w.enter(stopping)
+	handlers.Wait()
+	w.enter(leaving)
+	defer time.AfterFunc(maxSilence, disconnect).Stop() // a broken call may reconnect this long to deliver its results
+	calls.Wait()
+	return failure
+}
+
+// awaitPartitions returns the number of partitions once it exceeds known, or when ctx ends.
+func (c *Client) awaitPartitions(ctx context.Context, stream string, known int, fail func(error)) int {
+	for {
+		found, err := Call(ctx, c.API().FetchMetadata, &pb.FetchMetadataRequest{Streams: []string{stream}})
+		if ctx.Err() == nil {
+			fail(err)
+		}
+		for _, each := range found.GetStreamMetadata() {
+			if len(each.Partitions) > known {
+				return len(each.Partitions)
+			}
+		}
+		select {
+		case <-time.After(partitionsInterval):
+		case <-ctx.Done():
+			return known
+		}
+	}
+}
+
+type phase int
+
+const (
+	serving  phase = iota
+	stopping       // the running jobs finish
+	leaving        // the calls deliver their results and end
+)
+
+type worker struct {
+	Worker
+	id     string
+	handle func(Job) error
+
+	mu         sync.Mutex
+	startable  sync.Cond
+	phase      phase
+	partitions []*partition
+	reserve    []*heldJob // in the order of arrival
+	running    int
+	lastStart  time.Time
+	duration   time.Duration // the moving average of a job, or 0 before the first
+}
+
+type heldJob struct {
+	Job
+	from     *partition
+	finished bool
+	err      error
+	reportIn uint64 // the sequence of the request with its result
+}
+
+type partition struct {
+	*worker
+	number   int32
+	attempts uint64
+	started  map[int64]*heldJob
+	lastJob  time.Time
+	line     *line // nil between calls
+}
+
+// A line is the state of one Work call. The sequence of a request is its time in microseconds since the call began, so
+// `received` tells both the round trip and until when the reserve is held.
+type line struct {
+	*call
+	began              time.Time
+	sequence, received uint64
+	reserveFor         time.Duration
+	roundTrip          time.Duration
+	credit             uint32
+	unsent             *pb.WorkRequest
+	closed             bool
+}
+
+func (l *line) sinceReceived() time.Duration {
+	return time.Since(l.began) - time.Duration(l.received)*time.Microsecond
+}
+
+// request returns the request that the next flush sends.
+func (l *line) request() *pb.WorkRequest {
+	if l.unsent == nil {
+		l.sequence = max(l.sequence+1, uint64(time.Since(l.began).Microseconds()))
+		l.unsent = &pb.WorkRequest{Sequence: l.sequence, Unhurried: true}
+	}
+	return l.unsent
+}
+
+func (w *worker) enter(next phase) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.phase = next
+	w.startable.Broadcast()
+	for _, p := range w.partitions {
+		p.flush()
+	}
+}
+
+func (w *worker) runJobs() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	var previous *heldJob
+	for {
+		job := w.startJob()
+		if previous != nil { // often, its result shares a request with the start of the next job
+			previous.from.flush()
+		}
+		if previous = job; job == nil {
+			if w.phase != serving {
+				return
+			}
+			w.startable.Wait()
+			continue
+		}
+		job.from.flush()
+		w.mu.Unlock()
+		began := time.Now()
+		err := w.handle(job.Job)
+		took := max(time.Since(began), time.Microsecond)
+		w.mu.Lock()
+		if w.running--; w.duration == 0 {
+			w.duration = took
+		}
+		w.duration += (took - w.duration) / 8
+		job.finished, job.err = true, err
+		job.from.report(job)
+	}
+}
+
+func (w *worker) startJob() *heldJob {
+	i := slices.IndexFunc(w.reserve, func(job *heldJob) bool { return job.from.line.sinceReceived() < job.from.line.reserveFor })
+	if i < 0 || w.phase != serving {
+		return nil
+	}
+	job := w.reserve[i]
+	copy(w.reserve[1:], w.reserve[:i])
+	w.reserve[0], w.reserve = nil, w.reserve[1:]
+	job.from.started[job.Offset] = job
+	request := job.from.line.request()
+	request.Start = append(request.Start, job.Offset)
+	w.running++
+	w.lastStart = time.Now()
+	return job
+}
+
+func (p *partition) report(job *heldJob) {
+	if p.line == nil || p.started[job.Offset] != job {
+		return
+	}
+	request := p.line.request()
+	job.reportIn = request.Sequence
+	if job.err == nil {
+		request.Done = append(request.Done, job.Offset)
+		return
+	}
+	reason := job.err.Error()
+	failure := &pb.Failure{Offset: job.Offset, Reason: strings.ToValidUTF8(reason[:min(len(reason), 1000)], "?")}
+	if errors.Is(job.err, ErrReject) {
+		request.Reject = append(request.Reject, failure)
+	} else {
+		request.Retry = append(request.Retry, failure)
+	}
+}
+
+// credit is the formula of the protocol, divided among the partitions that have jobs.
+func credit(concurrency, partitions int, roundTrip, duration time.Duration) uint32 {
+	total := float64(concurrency)
+	if duration > 0 {
+		total = math.Round(total * (1 + float64(2*roundTrip+25*time.Millisecond)/float64(duration)))
+	}
+	return uint32(min(math.Ceil(total/float64(partitions)), maxCredit))
+}
+
+func (p *partition) wantedCredit() uint32 {
+	now := time.Now()
+	busy := func(p *partition) bool { return len(p.started) > 0 || now.Sub(p.lastJob) < busyFor }
+	if p.phase != serving {
+		return 0
+	} else if !busy(p) {
+		return 1
+	}
+	sharing := 0
+	for _, other := range p.partitions {
+		if busy(other) {
+			sharing++
+		}
+	}
+	duration := p.duration
+	if duration > 0 && p.running == p.Concurrency { // jobs may have become slow
+		duration = max(duration, now.Sub(p.lastStart))
+	}
+	return credit(p.Concurrency, sharing, p.line.roundTrip, duration)
+}
+
+// flush sends what has been collected, together with a credit that has changed notably.
+func (p *partition) flush() {
+	l := p.line
+	if l == nil || l.closed {
+		return
+	}
+	if wanted := p.wantedCredit(); wanted > l.credit+l.credit/8 || wanted < l.credit-l.credit/8 {
+		l.credit = wanted
+		l.request().CreditGiven = &pb.WorkRequest_Credit{Credit: wanted}
+		kept := uint32(0)
+		p.dropReserve(func(job *heldJob) bool { // idle workers get what this one could not start soon
+			if kept++; kept > 2*wanted {
+				l.unsent.Release = append(l.unsent.Release, job.Offset)
+			}
+			return kept > 2*wanted
+		})
+	}
+	if l.unsent != nil {
+		l.send(l.unsent)
+		l.unsent = nil
+	}
+	if l.closed = p.phase == leaving; l.closed {
+		_ = l.CloseSend() // it never fails
+	}
+}
+
+func (p *partition) dropReserve(drop func(*heldJob) bool) {
+	p.reserve = slices.DeleteFunc(p.reserve, func(job *heldJob) bool { return job.from == p && drop(job) })
+}
+
+func (p *partition) attempt(c *call) error {
+	if p.hasLeft() {
+		return nil
+	} else if err := c.open(pb.Queue_Work_FullMethodName, nil); err != nil {
+		return err
+	}
+	l := p.connect(c)
+	defer p.disconnect()
+	for {
+		response := new(pb.WorkResponse)
+		if err := c.receive(response); err != nil {
+			if p.hasLeft() {
+				return nil
+			}
+			return err
+		}
+		c.expect()
+		p.apply(l, response)
+	}
+}
+
+func (p *partition) hasLeft() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.phase == leaving && len(p.started) == 0
+}
+
+func (p *partition) connect(c *call) *line {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.attempts++
+	open := &pb.Open{Stream: p.Stream, Partition: p.number, Group: p.Group, Worker: p.id, Attempt: p.attempts}
+	p.line = &line{call: c, began: time.Now(), sequence: 1, unsent: &pb.WorkRequest{Sequence: 1, Open: open, Extend: true}}
+	for _, job := range p.started {
+		open.Working = append(open.Working, &pb.Started{Offset: job.Offset, Delivery: uint32(job.Delivery)})
+		if job.finished {
+			p.report(job)
+		}
+	}
+	p.flush()
+	return p.line
+}
+
+func (p *partition) disconnect() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.line = nil
+	p.dropReserve(func(*heldJob) bool { return true })
+}
+
+// extend keeps the lease and the reserve until the call ends.
+func (p *partition) extend(l *line, interval time.Duration) {
+	for l.ctx.Err() == nil {
+		p.mu.Lock()
+		if p.line == l {
+			l.request().Extend = true
+			p.flush()
+		}
+		p.mu.Unlock()
+		select {
+		case <-time.After(interval):
+		case <-l.ctx.Done():
+		}
+	}
+}
+
+func (p *partition) apply(l *line, response *pb.WorkResponse) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(response.Lost) > 0 {
+		lost := map[int64]bool{}
+		for _, offset := range response.Lost {
+			lost[offset] = true
+			delete(p.started, offset)
+		}
+		p.dropReserve(func(job *heldJob) bool { return lost[job.Offset] })
+	}
+	if response.Opened != nil {
+		l.reserveFor = time.Duration(response.Opened.ReserveMs) * time.Millisecond
+		go p.extend(l, max(l.reserveFor/3, minDelay))
+	}
+	if response.Received > l.received {
+		l.received = response.Received
+		// The first request may have waited for a leader, so it says nothing about the distance.
+		if took := l.sinceReceived(); l.received > 1 && (l.roundTrip == 0 || took < l.roundTrip) {
+			l.roundTrip = took
+		}
+	}
+	if response.Confirmed > 0 {
+		for offset, job := range p.started {
+			if job.finished && job.reportIn <= response.Confirmed {
+				delete(p.started, offset)
+			}
+		}
+	}
+	for i, sent := range response.Jobs {
+		job := &heldJob{from: p, Job: Job{Partition: p.number, Delivery: 1, Record: Record{Offset: sent.Offset, Key: sent.Key,
+			Value: sent.Value, Subject: sent.Subject, ReplySubject: sent.ReplySubject, timestamp: sent.Timestamp}}}
+		for key, value := range sent.Headers {
+			job.Headers = append(job.Headers, Header{key, value})
+		}
+		if i < len(response.Deliveries) {
+			job.Delivery = int(response.Deliveries[i])
+		}
+		p.reserve, p.lastJob = append(p.reserve, job), time.Now()
+	}
+	p.flush()
+	if len(p.reserve) > 0 {
+		p.startable.Broadcast()
+	}
+}
