@@ -88,11 +88,7 @@ WORKLOADS = {
 def build_go_load(directory: Path) -> Path:
     """Build the load program for Go in a directory, and return its path."""
     program = directory / "go_load"
-    subprocess.run(["sh", "generate.sh", sys.executable], cwd=HERE / "go_load", check=True)
-    # Our stubs and those of go-liftbridge register the same names, which neither of them looks up.
-    conflicts = "-ldflags=-X google.golang.org/protobuf/reflect/protoregistry.conflictPolicy=ignore"
-    command = ["go", "build", "-buildvcs=false", conflicts, "-o", program]
-    subprocess.run(command, cwd=HERE / "go_load", check=True)
+    subprocess.run(["go", "build", "-buildvcs=false", "-o", program], cwd=HERE / "go_load", check=True)
     return program
 
 

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"go_load/stubs"
+	stubs "liftbridge.invalid/sdk/pb"
 )
 
 var (

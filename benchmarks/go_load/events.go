@@ -19,7 +19,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"go_load/stubs"
+	stubs "liftbridge.invalid/sdk/pb"
 )
 
 const (

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"go_load/stubs"
+	stubs "liftbridge.invalid/sdk/pb"
 )
 
 const eventStream = "events"

@@ -29,7 +29,7 @@ import (
 )
 
 var (
-	system   = flag.String("system", "liftbridge", "liftbridge, jetstream, batches or kafka")
+	system   = flag.String("system", "liftbridge", "liftbridge, jetstream, sdk, batches or kafka")
 	address  = flag.String("address", "", "host:port")
 	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, replay, steady, events, plain, audit, subscribe or consume")
 	window   = flag.Int("window", 1000, "messages of a pipelined publisher that may wait for their acks")
@@ -165,6 +165,8 @@ func connect() client {
 		config.RootCAs.AppendCertsFromPEM(must(os.ReadFile(*secrets + "/ca.pem")))
 	}
 	switch *system {
+	case "sdk":
+		return connectSDK()
 	case "batches":
 		return &stubsClient{dialStubs(*address)}
 	case "kafka":
