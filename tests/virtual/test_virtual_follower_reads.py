@@ -18,12 +18,13 @@ from virtual_cluster.calls import (
 )
 from virtual_cluster.consume_member import Member, wait_source
 from virtual_cluster.disk import LOGS
-from virtual_cluster.group_log import is_read_as_follower
+from virtual_cluster.group_log import is_read_as_follower, replica_of
 from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import STREAM, wait_healthy, within
 from virtual_cluster.world import world
 
+from liftbridge.broker.subscriptions.follower_reads import MAX_METADATA_AGE
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import ConsumeResponse
 from liftbridge.protocol.names import GROUP_CURSORS
@@ -135,6 +136,72 @@ async def test_commits_wake_no_task(cluster, readers):
             await member.expect(range(6 + 2 * count))
         for call in calls:
             assert [(await call.receive()).offset for _ in range(2 * count)] == [*range(6, 6 + 2 * count)]
+
+
+@asynccontextmanager
+async def member_with_a_full_window(cluster):
+    """Yield a call that waits at the end of the log, and the last response that fits its window."""
+    settings = {"groupId": "g", "consumerId": "c", "streams": [STREAM], "maxUncommitted": 2}
+    async with raw_rpc.open_call(FOLLOWER, "Consume", open=settings) as call:
+        await commit_until(call, 4)
+        await wait_source(cluster, FOLLOWER)
+        lease = replica_of(cluster, FOLLOWER).replica_log.services.replicator.lease
+        await poll(lambda: lease.until > trio.current_time())  # without it, tasks deliver everything
+        for _ in range(2):
+            await publish(1)
+            response = await call.receive()
+        yield call, response
+
+
+async def commit_until(call, last):
+    """Commit responses up to the one with the offset `last`, and return the offsets of each."""
+    received = []
+    while [last] not in (each[-1:] for each in received):
+        response = await call.receive()
+        await call.send(commit=response.id)
+        received += [[record.offset for record in response.records]] if response.records else []
+    return received
+
+
+@scenario
+async def test_burst_beyond_the_window_wakes_no_task(cluster):
+    async with replicated_stream(cluster), member_with_a_full_window(cluster) as (call, response):
+        trio.lowlevel.add_instrument(counter := CallStepCounter())
+        counter.NAMES = ("MemberLoop._own",)  # the task of a partition
+        for first in range(7, 47, 2):
+            await publish(2)
+            await trio.sleep(0.01)
+            await call.send(commit=response.id)
+            response = await call.receive()
+            assert [record.offset for record in response.records] == [first, first + 1]
+        assert counter.steps == 0
+        await publish(3)  # more than one response, so the task takes over
+        await trio.sleep(0.01)
+        await call.send(commit=response.id)
+        assert await commit_until(call, 49) == [[47, 48], [49]]
+        assert counter.steps
+
+
+@pytest.mark.parametrize("follower", ["current", "late"])
+@pytest.mark.parametrize("removal", ["erasure", "purge", "skip"])
+@scenario
+async def test_message_that_is_removed_while_the_window_is_full_is_not_delivered(cluster, removal, follower):
+    async with replicated_stream(cluster) as client, member_with_a_full_window(cluster) as (call, response):
+        await publish(2)
+        await trio.sleep(0.01)
+        if follower == "late":
+            cluster.network.cut(FOLLOWER, CONTROLLER)
+        if removal == "erasure":
+            await client.cluster.delete_message(STREAM, 7)
+        elif removal == "purge":
+            await client.cluster.purge_stream(STREAM, before_offset=8)
+        else:
+            await client.cluster.skip_message("g", partition=0, offset=7)
+        await trio.sleep(MAX_METADATA_AGE if follower == "late" else 0.01)
+        await call.send(commit=response.id)
+        await trio.sleep(0.5)
+        cluster.network.heal()
+        assert await commit_until(call, 8) == [[8]]
 
 
 # Followers that are unfit.

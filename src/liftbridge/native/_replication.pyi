@@ -595,6 +595,7 @@ class LiveReaderBase:
         scan: FilteredScanBase | None,
         *,
         replica: bool,
+        deferred: DeferredReaders | None,
     ) -> None: ...
     @property
     def offset(self) -> int: ...
@@ -614,6 +615,10 @@ class LiveReaderSetBase:
     def wake(self, reader: Any, error: Exception | None = None) -> None: ...
     @abstractmethod
     def schedule_reports(self) -> None: ...
+
+class DeferredReaders:
+    has_waiting_task: bool
+    def serve_deferred(self) -> None: ...
 
 class CommitWaitersBase:
     readers: LiveReaderSetBase | None
@@ -639,7 +644,7 @@ class UncommittedResponse:
     start: int | None
     committed: Event | None
 
-class ResponseQueueBase:
+class ResponseQueueBase(DeferredReaders):
     records: Final[int]
     is_draining: bool
     _last_id: Final[int]

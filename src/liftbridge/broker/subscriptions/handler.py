@@ -43,6 +43,7 @@ from liftbridge.broker.subscriptions.heartbeats import SubscriptionHeartbeats
 from liftbridge.broker.subscriptions.registry import SubscriptionRegistry
 from liftbridge.core.metadata.groups import check_ids
 from liftbridge.log.reader import Framing
+from liftbridge.native._replication import DeferredReaders
 from liftbridge.net.rpc import (
     CallContext,
     EncodedGrpcMessages,
@@ -63,6 +64,10 @@ class MemberReader(NonblockingResponseSender, Protocol):
 
     `PartitionFeed` in `groups/consume/feed.py` is the only implementation.
     """
+
+    @property
+    def deferred(self) -> DeferredReaders:
+        """The readers that wait for room in the member's window."""
 
     async def read_local(self, headers: Metadata, batches: AsyncIterator[EncodedGrpcMessages], /) -> None:
         """Take the response headers, and the batches that no commit passes to `send_at_once`."""
@@ -227,7 +232,7 @@ class SubscriptionHandler:
         subscription: SubscriptionRange,
         message: api_pb2.SubscribeRequest,
         request: RpcRequest,
-        outlet: NonblockingResponseSender | None = None,
+        outlet: MemberReader | None = None,
     ) -> AsyncGenerator[EncodedGrpcMessages, None]:
         """Return the responses for a range, subject to the client's quota and its consumer group.
 
@@ -241,7 +246,12 @@ class SubscriptionHandler:
         if throttle is not None:
             throttle.outlet = outlet or request.outlet
         delivery = Delivery(
-            framing, throttle or outlet or request.outlet, self._frame_cache, self._tasks, self._erasures
+            framing,
+            throttle or outlet or request.outlet,
+            self._frame_cache,
+            self._tasks,
+            self._erasures,
+            None if outlet is None else outlet.deferred,
         )
         is_per_key = message.startPosition == api_pb2.LATEST_PER_KEY
         values = current_values(partition, message, subscription, delivery) if is_per_key else None

@@ -116,7 +116,7 @@ cdef class UncommittedResponse:
     cdef public Event committed  # to be set, if any
 
 
-cdef class ResponseQueueBase:
+cdef class ResponseQueueBase(DeferredReaders):
     """The base of `ResponseQueue`: sends responses and applies commits, if that needs no waiting."""
 
     cdef readonly WorkWindow window
@@ -124,7 +124,6 @@ cdef class ResponseQueueBase:
     cdef readonly Deque _uncommitted, _unsent
     cdef CallOutlet outlet
     cdef Member member
-    cdef object now
     cdef readonly int64_t records, _last_id
     cdef readonly double _committed_at
     cdef public bint is_draining
@@ -140,11 +139,12 @@ cdef class ResponseQueueBase:
         self.advanced = advanced
         self.room = room
 
+    cdef bint is_full(self) except -1:
+        return self.records >= self.window.max_records or self.batches >= self.window.max_batches
+
     cpdef bint has_room(self) except -1:
         """Return whether records may be sent."""
-        if self.records >= self.window.max_records or self.batches >= self.window.max_batches:
-            return False
-        return not (self._unsent or self.is_draining) and self.now() < self.member.lease_end
+        return not (self.is_full() or self._unsent or self.is_draining) and self.now() < self.member.lease_end
 
     cpdef UncommittedResponse send(self, bytes fields, bytes batch, int64_t records):
         """Send a response that has these encoded fields, and the records of a length-prefixed `RecordBatch`."""
@@ -232,6 +232,8 @@ cdef class ResponseQueueBase:
             self.window.on_commit(records, batches, now - since, has_more=self.batches > 0, commits=handlings)
             if not self.room.is_set:
                 self.room.set()
+            if self.since:
+                self.serve_deferred()
 
     # -- for the subclass to define
 

@@ -4,12 +4,17 @@
 # and framing get the same bytes from one read. Those that filter by key or subject are called watchers. They share one
 # position while they sleep, and an index of their filters finds the few that a commit concerns.
 #
+# A burst fills the window of a group member for a moment. Its unfiltered readers are then *deferred*: they sleep on,
+# and are served when the member's commit makes room. Nothing is read before then, so all checks apply as usual.
+#
 # Invariants:
 # - A reader is served only while its task sleeps, so the two never send at the same time.
 # - Whatever is not an ordinary commit wakes the task: a gap, damage, data that is not in memory, a full outlet, the end
 #   of the range, or a change of the partition. The task checks whether the partition may be read before it sleeps.
 # - A follower whose lease has expired may have missed an erasure, and leaves the commit to the tasks
 #   (erasure_guard.py).
+# - A deferred reader gets only recent messages, in one response. Anything else is a backlog, for which its task makes
+#   further checks.
 # - A sleeping watcher's filter matches no message between its own offset and the shared position.
 
 REPORT_OFFSETS = 65_536
@@ -22,6 +27,8 @@ cdef enum:
     # ones are left to their tasks, which take turns.
     MAX_FILTERED_OFFSETS = 16384
     MAX_INDEXED_READS = 64  # for the same reason
+
+cdef double MAX_DEFERRAL_SECONDS = 0.25  # less than the age that a follower's metadata may have (follower_reads.py)
 
 
 cpdef bint may_be_read(ReadReplica partition, bint replica) except -1:
@@ -47,6 +54,7 @@ cdef class FilteredScanBase:
 
 
 cdef class LiveReaderSetBase
+cdef class DeferredReaders
 
 
 cdef class LiveReaderBase:
@@ -56,18 +64,21 @@ cdef class LiveReaderBase:
     cdef readonly ReaderOutlet outlet
     cdef readonly FilteredScanBase scan
     cdef readonly int64_t number  # watchers are served in this order
+    cdef DeferredReaders deferred  # None unless it may be deferred
     cdef object framing
     cdef bint may_follow
     cdef int64_t next_offset, end
 
     def __init__(
-        self, LiveReaderSetBase readers not None, ReaderOutlet outlet, framing, FilteredScanBase scan, *, bint replica
+        self, LiveReaderSetBase readers not None, ReaderOutlet outlet, framing, FilteredScanBase scan, *, bint replica,
+        DeferredReaders deferred,
     ):
         self.readers = readers
         self.outlet = outlet
         self.framing = framing
         self.scan = scan
         self.may_follow = replica
+        self.deferred = deferred if scan is None else None
         self.number = readers.last_number = readers.last_number + 1
 
     @property
@@ -88,8 +99,11 @@ cdef class LiveReaderBase:
 
     cdef bint send(self, LogReader log, TrafficMeter sent, int64_t limit, dict reads) except -1:
         """Send the messages before `limit`, and return whether the task may go on sleeping."""
-        cdef int64_t room = self.outlet.room, next_offset
+        cdef int64_t room, next_offset
         cdef bytes data
+        if self.deferred is not None and self.deferred.defer(self):
+            return True
+        room = self.outlet.room
         if room <= 0 or (self.scan is not None and self.scan.slow):
             return False
         limit = min(limit, self.end)
@@ -143,11 +157,12 @@ cdef class LiveReaderSetBase:
         for reader in [*self.unindexed, *self.watchers]:
             self.wake(reader)
 
-    cdef serve(self):
+    cdef serve(self, LiveReaderBase only=None):
+        """Serve all sleeping readers after a commit, or only one that was deferred."""
         cdef LiveReaderBase reader
         cdef int64_t limit, begin, filtered_offsets = 0
         cdef dict reads = {}
-        cdef list concerned = list(self.unindexed)
+        cdef list concerned = list(self.unindexed) if only is None else [only]
         cdef ReadReplica partition = self.partition
         cdef PartitionRecord metadata = partition.metadata
         cdef ReadLog replica_log = partition.replica_log
@@ -160,7 +175,7 @@ cdef class LiveReaderSetBase:
             return self.wake_all()
         limit = replica_log.high_watermark + 1
         begin = max(log.start_offset, metadata.purged)
-        if self.watchers:
+        if self.watchers and only is None:
             concerned += self.concerned_watchers(log, begin, limit)
         for reader in concerned:
             reader.advance_to_shared()
@@ -177,6 +192,8 @@ cdef class LiveReaderSetBase:
                 self.wake(reader)
             except Exception as error:
                 self.wake(reader, error)
+        if only is not None:
+            return
         if self.watchers and self.watched_offset < limit:
             self.watched_offset = limit
             self.watched_timestamp = self.index.timestamp
@@ -209,6 +226,43 @@ cdef class LiveReaderSetBase:
     def schedule_reports(self) -> None:
         """Tell the filtered readers soon how far they have come."""
         raise NotImplementedError
+
+
+cdef class DeferredReaders:
+    """The sleeping readers of one client that wait for room in its window. The subclass has that window."""
+
+    cdef dict since  # when each reader was deferred, the oldest first
+    cdef object now
+    cdef public bint has_waiting_task  # whether a task waits for room too
+
+    def __cinit__(self):
+        self.since = {}
+
+    cdef bint is_full(self) except -1:
+        """Return whether the client has to commit before it gets more, which ends in `serve_deferred`."""
+        raise NotImplementedError
+
+    cdef bint defer(self, LiveReaderBase reader) except -1:
+        """Defer a reader and return True, if the window is full and the reader would overtake no task."""
+        if self.has_waiting_task or not self.is_full():
+            return False
+        if reader not in self.since:
+            self.since[reader] = self.now()
+        return True
+
+    cpdef serve_deferred(self):
+        """Serve the deferred readers as far as the window allows. Behind a waiting task, they need theirs too."""
+        cdef LiveReaderBase reader
+        cdef double expired = self.now() - MAX_DEFERRAL_SECONDS
+        for reader, since in list(self.since.items()):
+            is_late = self.has_waiting_task or <double> since < expired
+            if not is_late and self.is_full():
+                break
+            del self.since[reader]
+            if is_late:
+                reader.readers.wake(reader)
+            elif reader in reader.readers.unindexed:
+                reader.readers.serve(reader)
 
 
 def number_of(LiveReaderBase reader not None):

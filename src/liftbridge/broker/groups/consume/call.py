@@ -215,6 +215,7 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
             if now >= since + responses.window.stall_timeout:
                 responses.window.on_stall()
                 responses.room.set()
+                responses.serve_deferred()
             commit_deadline = since + min(self._timeout, responses.window.stall_timeout)
             with trio.move_on_at(min(commit_deadline, self._drain_deadline)):
                 await self._changed.wait()

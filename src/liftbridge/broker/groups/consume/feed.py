@@ -92,6 +92,10 @@ class PartitionFeed(PartitionFeedBase):
         self._failed_after = FROM_OLDEST  # `_last` at the time of the last failure
         self._backoff = ExponentialBackoff(0.02, 1.0)
 
+    @property
+    def deferred(self) -> ResponseQueue:
+        return self._responses
+
     async def run(self) -> None:
         """Deliver records until the stream is deleted or another subscription of the group takes over.
 

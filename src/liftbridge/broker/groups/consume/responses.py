@@ -88,8 +88,12 @@ class ResponseQueue(ResponseQueueBase):
 
     async def wait_for_room(self) -> int:
         """Wait until records may be sent, and return how many fit into the response."""
-        while not self.has_room():
-            await self.room.wait()
+        self.has_waiting_task = True
+        try:
+            while not self.has_room():
+                await self.room.wait()
+        finally:
+            self.has_waiting_task = False
         return self.window.batch_records
 
     async def send_all(self) -> None:

@@ -19,7 +19,7 @@ from liftbridge._log import FilterIndex
 from liftbridge.broker.partitions.reading.scans import REPORT_SECONDS, FilteredScan
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.log.reader import Framing
-from liftbridge.native._replication import LiveReaderBase, LiveReaderSetBase
+from liftbridge.native._replication import DeferredReaders, LiveReaderBase, LiveReaderSetBase
 from liftbridge.net.rpc import NonblockingResponseSender
 from liftbridge.util.containment import run_contained
 
@@ -48,9 +48,10 @@ class LiveReader(LiveReaderBase):
         scan: FilteredScan | None,
         *,
         replica: bool,
+        deferred: DeferredReaders | None,
     ) -> None:
         readers = partition.waiters.readers = partition.waiters.readers or LiveReaderSet(partition, tasks)
-        super().__init__(readers, outlet, framing, scan, replica=replica)
+        super().__init__(readers, outlet, framing, scan, replica=replica, deferred=deferred)
         self.readers.reader_count += 1
         if scan is not None and scan.is_indexable:
             readers.index = readers.index or FilterIndex()

@@ -52,7 +52,7 @@ from liftbridge.core.metadata.deletions import may_have_missed
 from liftbridge.core.metadata.skips import skipped_offsets
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.log.reader import Framing
-from liftbridge.native._replication import may_be_read
+from liftbridge.native._replication import DeferredReaders, may_be_read
 from liftbridge.net.rpc import EncodedGrpcMessages, NonblockingResponseSender, RpcFailedError, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
@@ -124,6 +124,7 @@ class Delivery:
         cache: the reads that the subscribers of this server share.
         tasks: for the timers of reports.
         erasures: confirms that this server has missed no erasure.
+        deferred: where the reader of a group member waits for a moment if its window is full.
     """
 
     framing: Framing
@@ -131,6 +132,7 @@ class Delivery:
     cache: EncodedMessageCache
     tasks: trio.Nursery
     erasures: ErasureGuard
+    deferred: DeferredReaders | None = None
 
 
 async def refuse_paused(partition: PartitionReplica) -> AsyncIterator[EncodedGrpcMessages]:
@@ -186,7 +188,13 @@ async def forward(
     offset = subscription.start if subscription.due is None else subscription.due
     scan = subscription.scan
     live = subscription.position.live = subscription.position.live or LiveReader(
-        partition, delivery.tasks, delivery.outlet, delivery.framing, scan, replica=subscription.replica
+        partition,
+        delivery.tasks,
+        delivery.outlet,
+        delivery.framing,
+        scan,
+        replica=subscription.replica,
+        deferred=delivery.deferred,
     )
     # A timeout costs several percent of a replay, so only the reads that need one have it.
     read = read_messages if subscription.followed_epoch is None else _read_on_follower
