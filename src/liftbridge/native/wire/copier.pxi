@@ -16,7 +16,10 @@ cdef enum:
     BUSY_TRAFFIC = 400
     TRAFFIC_PERIOD_NS = 1000000000
     MAX_QUIET_PERIODS = 3  # a single one may only be the end of a burst
-    MAX_HELD_COPY_BYTES = 33554432
+    # A saturated server needs about 0.1 s for a trace, in which 20 MB can arrive. Once it has to send copies for lack
+    # of room, they delay the next traces too.
+    URGENT_COPY_BYTES = 16777216
+    MAX_HELD_COPY_BYTES = 67108864
     SMALL_PART_BYTES = 4096  # copying less than this is cheaper than keeping the objects of its part
     MAX_COPY_OVERHEAD = 256  # by which a copy may exceed its envelope
 
@@ -37,7 +40,7 @@ cdef class InterestWatcherBase:
 
     cpdef bint is_urgent(self) noexcept:
         """Return whether the held parts must be settled now, so that there is room for those that arrive meanwhile."""
-        return self.size > self.max_size() // 2
+        return self.size > min(<int64_t> URGENT_COPY_BYTES, self.max_size() // 2)
 
     cpdef on_busy(self, PartitionCopier copier):
         """Handle that a copier which may not hold is busy. This is called once a second at most."""
