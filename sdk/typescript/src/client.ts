@@ -28,7 +28,7 @@ export class Client {
   readonly #handlers = new Set<Promise<void>>();
   readonly #stopping = new AbortController();
   readonly #closed = new AbortController();
-  #stubs: Connection | undefined;
+  readonly #stubs = new Map<string, Connection>();
   #closing: Promise<void> | undefined;
 
   /** Connects only when the first call needs it. */
@@ -95,13 +95,15 @@ export class Client {
     return withAny([this.#closed.signal, signal], (any) => this.#transport.unary(method, complete, any, RETRY_MS));
   }
 
-  /** Returns the generated stubs, which stay with one server and do not retry, and metadata with a fresh token. */
+  /** Returns the generated stubs, which stay with the current server and do not retry, and metadata with a fresh token. */
   async stubs(): Promise<{ api: api.APIClient; queue: queue.QueueClient; metadata: Metadata }> {
     const metadata = await this.#transport.metadata();
     this.#closed.signal.throwIfAborted();
-    const { address, client } = (this.#stubs ??= this.#transport.connect());
+    const { address } = this.#transport;
+    const connection = this.#stubs.get(address) ?? this.#transport.connect();
+    this.#stubs.set(address, connection);
     // The channel has its own credentials.
-    const args = [address, credentials.createInsecure(), { channelOverride: client.getChannel() }] as const;
+    const args = [address, credentials.createInsecure(), { channelOverride: connection.client.getChannel() }] as const;
     return { api: new api.APIClient(...args), queue: new queue.QueueClient(...args), metadata };
   }
 
@@ -120,7 +122,7 @@ export class Client {
     await Promise.allSettled(this.#handlers); // they may still publish and make calls
     this.#closed.abort(reason);
     const results = await Promise.allSettled([...this.#producers].map((producer) => producer.close()));
-    this.#stubs?.release();
+    this.#stubs.forEach((connection) => connection.release());
     this.#transport.disconnect();
     for (const result of results) if (result.status === "rejected") throw result.reason;
   }

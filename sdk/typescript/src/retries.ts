@@ -5,6 +5,7 @@ import { LiftbridgeError, type Reason } from "./errors.js";
 const MIN_DELAY_MS = 100;
 const MAX_DELAY_MS = 2000;
 const TOKEN_RENEWAL_MS = 15_000;
+const MIN_REFUSALS = 5; // so that an outage between two refusals does not use up that time
 
 export type Log = (message: string) => void;
 
@@ -23,7 +24,8 @@ export function onAbort(signal: AbortSignal | undefined, action: () => void): ()
 /** The consecutive failures of one operation. */
 export class Retries {
   #delay = MIN_DELAY_MS;
-  #refusedSince: number | undefined;
+  #refusals = 0;
+  #refusedSince = 0;
 
   /** `alsoRetried` has permanent reasons after which this operation can start over. */
   constructor(
@@ -34,7 +36,7 @@ export class Retries {
 
   reset(): void {
     this.#delay = MIN_DELAY_MS;
-    this.#refusedSince = undefined;
+    this.#refusals = 0;
   }
 
   /** Waits until the next attempt is due or the signal aborts. Throws the error if another attempt is pointless. */
@@ -43,8 +45,8 @@ export class Retries {
     if (!(error instanceof LiftbridgeError)) throw error;
     if (error.errorClass === "permanent" && !this.alsoRetried.includes(error.reason)) throw error;
     if (error.reason === "UNAUTHENTICATED") {
-      this.#refusedSince ??= performance.now();
-      if (performance.now() - this.#refusedSince > TOKEN_RENEWAL_MS) throw error;
+      if (++this.#refusals === 1) this.#refusedSince = performance.now();
+      if (this.#refusals >= MIN_REFUSALS && performance.now() - this.#refusedSince > TOKEN_RENEWAL_MS) throw error;
     }
     this.log(`${this.what}: retrying after ${error.reason}: ${error.message}`);
     const delay = this.#delay * (0.5 + Math.random() / 2);

@@ -52,9 +52,13 @@ export class Transport {
     this.log = log ?? ((message) => console.warn(`liftbridge: ${message}`));
   }
 
+  get address(): string {
+    return this.#addresses[0];
+  }
+
   /** Returns a new connection to the current server, which the caller has to release. */
   connect(options?: grpc.ChannelOptions): Connection {
-    return new Connection(this.#addresses[0], this.#credentials, options);
+    return new Connection(this.address, this.#credentials, options);
   }
 
   async metadata(headers: Record<string, string> = {}): Promise<grpc.Metadata> {
