@@ -3,5 +3,5 @@
 set -eu
 cd "$(dirname "$0")"
 npm ci --no-audit --no-fund --prefer-offline
-npm run lint
-npm test
+npx prettier --check .
+npm test # its compilation is the strict type check
