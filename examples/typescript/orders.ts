@@ -2,62 +2,57 @@
 // region "eu" with a cursor, bills all orders as a member of a group, and ships them as a worker of a queue. Both
 // number their steps in the customer's history with a conditional append. It runs until it is interrupted.
 //
+//     (cd ../../sdk/typescript && npm ci && npm run build)
 //     npm ci && npm run build && node dist/orders.js ADDRESS STREAM
 import { createInterface } from "node:readline";
-import { credentials } from "@grpc/grpc-js";
-import { call, consume, hasReason, responses, retry, work } from "./consumers";
-import { produce } from "./producer";
-import * as api from "./stubs/api";
-import { type Job, QueueClient } from "./stubs/queue";
-
-const PARTITIONS = 3;
+import { api, type Batch, Client, hasReason, type Job, type StoredRecord } from "liftbridge-client";
 
 const [address, stream] = process.argv.slice(2);
 if (!stream) throw new Error("usage: node dist/orders.js ADDRESS STREAM");
 const history = `${stream}-history`;
-const client = new api.APIClient(address, credentials.createInsecure());
-const queues = new QueueClient(address, credentials.createInsecure());
+const client = new Client({ servers: address.split(",") });
+const { append, fetchCursor, fetchKey, setCursor } = api.APIService;
 
-async function* readOrders() {
+async function publish() {
+  const producer = client.producer(stream);
   for await (const line of createInterface({ input: process.stdin })) {
-    const [customer, region, ...item] = line.split(" ");
-    if (!item.length) console.error("write CUSTOMER REGION ITEM");
-    else yield [{ key: Buffer.from(customer), value: Buffer.from(item.join(" ")), headers: { region: Buffer.from(region) } }];
+    const [key, region, ...words] = line.split(" ");
+    const value = words.join(" ");
+    if (!value) console.error("write CUSTOMER REGION ITEM");
+    else {
+      await producer.send({ key, value, headers: { region } }, (result) => {
+        if (result.error) throw result.error;
+        console.log(`published ${value} to partition ${result.partition}`);
+      });
+    }
   }
-}
-
-function report([order]: api.BatchMessage[], response: api.PublishBatchResponse) {
-  const error = response.error ?? response.refusals.at(0)?.error;
-  if (error) throw new Error(`${order.value} was refused: ${error.message}`);
-  console.log(`published ${order.value} to partition ${response.partitions[0]}`);
+  await producer.close();
 }
 
 async function read(partition: number) {
   const cursor = { stream, partition, cursorId: "eu" };
-  const { offset } = await call(client, client.fetchCursor, cursor);
-  const subscription = client.subscribe(api.SubscribeRequest.create({
-    stream, partition, headers: { region: Buffer.from("eu") },
-    startPosition: api.StartPosition.OFFSET, startOffset: offset + 1n, // a new cursor is -1
-  }));
-  for await (const message of responses<api.Message>(subscription)) {
-    if (!message.stream) continue; // an empty message confirms the subscription
-    console.log(`read ${message.value}`);
-    await call(client, client.setCursor, api.SetCursorRequest.create({ ...cursor, offset: message.offset }));
+  const start = (await client.call(fetchCursor, cursor)).offset + 1n; // a new cursor is -1
+  for await (const { value, offset } of await client.subscribe({
+    stream,
+    partition,
+    start,
+    headers: { region: "eu" },
+  })) {
+    console.log(`read ${value}`);
+    await client.call(setCursor, { ...cursor, offset });
   }
 }
 
 /** Appends a numbered step to a customer's history, provided that nobody has appended since it was read. */
-async function record(verb: string, partition: number, order: api.Record | Job) {
+async function record(verb: string, partition: number, order: StoredRecord | Job) {
   const customer = { stream: history, key: order.key };
   // With its id, a step that is retried or delivered again is stored once.
   const headers = { "Nats-Msg-Id": Buffer.from(`${verb} ${partition}/${order.offset}`) };
   for (;;) {
-    const found = await call(client, client.fetchKey, api.FetchKeyRequest.create({ ...customer, newestOnly: true }));
-    const newest = found.messages.at(0);
+    const newest = (await client.call(fetchKey, { ...customer, newestOnly: true })).messages.at(0);
     const value = Buffer.from(`${parseInt(`${newest?.value ?? 0}`) + 1} ${verb} ${order.value}`);
-    const after = newest?.offset ?? -1n; // -1 means that the customer must have no history
     try {
-      await call(client, client.append, api.AppendRequest.create({ ...customer, after, events: [{ value, headers }] }));
+      await client.call(append, { ...customer, after: newest?.offset ?? -1n, events: [{ value, headers }] });
       return console.log(`${verb} ${order.value}`);
     } catch (error) {
       if (!hasReason(error, "KEY_CONFLICT")) throw error;
@@ -65,26 +60,16 @@ async function record(verb: string, partition: number, order: api.Record | Job) 
   }
 }
 
-async function bill(batch: api.ConsumeResponse) {
-  for (const order of batch.records) await record("billed", batch.partition, order);
+async function bill({ partition, records }: Batch) {
+  for (const order of records) await record("billed", partition, order);
 }
 
-async function create(name: string, settings: api.DeepPartial<api.CreateStreamRequest> = {}) {
-  const request = api.CreateStreamRequest.create({
-    name, subject: name, partitions: PARTITIONS, replicationFactor: -1, minIsr: { value: 2 }, ...settings,
-  });
-  await call(client, client.createStream, request).catch((error) => {
-    if (!hasReason(error, "ALREADY_EXISTS")) throw error;
-  });
-}
-
-async function main() {
-  await create(stream);
-  await create(history, { keyed: { value: true } });
-  for (let partition = 0; partition < PARTITIONS; partition++) void retry(() => read(partition));
-  void consume(client, { group: `${stream}-billing`, streams: [stream], handle: bill });
-  void work(client, queues, stream, "shipping", (order) => record("shipped", order.partition, order));
-  await produce(client, stream, readOrders(), report);
-}
-
-void main();
+const settings = { partitions: 3, replicationFactor: -1, minIsr: { value: 2 } };
+await client.ensureStream(stream, settings);
+await client.ensureStream(history, { ...settings, keyed: { value: true } });
+await Promise.all([
+  publish(),
+  ...Array.from({ length: settings.partitions }, (_, partition) => read(partition)),
+  client.consume({ group: `${stream}-billing`, streams: [stream], handler: bill }),
+  client.work({ stream, group: "shipping", handler: (job) => record("shipped", job.partition, job) }),
+]);
