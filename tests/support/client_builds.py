@@ -4,6 +4,7 @@ Each function skips the calling test if a tool is missing. Nothing is built insi
 """
 
 import fcntl
+import functools
 import hashlib
 import json
 import os
@@ -102,7 +103,13 @@ def nats_go():
 
 
 def library(language):
-    """Return the directory in which a library and its driver are built."""
+    """Return the directory in which a library and its driver are built. Its name identifies the sources."""
+    _require_toolchain(language)
+    return _build_library(language)
+
+
+@functools.cache  # so that all tests of a run see the same sources
+def _build_library(language):
     files = _library_files(language)
 
     def build(target):
@@ -123,9 +130,9 @@ def planted_libraries(language):
             (copy / bug["file"]).write_text(source.replace(bug["old"], bug["new"]))
             _shell(_REBUILD_LIBRARY[language].format(file=bug["file"]), copy)
 
-        return _cached("planted", language, files, build, repr(bug)) / "sdk" / language
+        return _cached("planted", language, [], build, f"{built} {bug}") / "sdk" / language
 
-    files = _library_files(language)
+    built = library(language)
     bugs = json.loads((ROOT / "sdk" / language / "planted.json").read_text())
     return {bug["name"]: plant(bug) for bug in bugs}
 
@@ -137,7 +144,7 @@ def check_library(language):
         _shell("./check.sh", _copy_library(language, target))
         shutil.rmtree(target / "sdk")
 
-    _cached("checked", language, _library_files(language), check)
+    _cached("checked", language, [], check, str(library(language)))
 
 
 def readme_project(language):
@@ -165,7 +172,7 @@ def readme_project(language):
 
 def example(language):
     """Return the directory in which the examples of a language are built."""
-    library_files, files = _library_files(language), _files(Path("examples", language))
+    built, files = library(language), _files(Path("examples", language))
 
     def build(target):
         _copy_library(language, target)
@@ -173,7 +180,7 @@ def example(language):
         with _installing(language):
             _shell(_BUILD_EXAMPLE[language], target / "examples" / language)
 
-    target = _cached("examples", language, library_files + files, build, _BUILD_EXAMPLE[language])
+    target = _cached("examples", language, files, build, f"{built} {_BUILD_EXAMPLE[language]}")
     return target / "examples" / language
 
 
@@ -203,9 +210,13 @@ def _command(language, built, **programs):
     return [*([program("node")] if language == "typescript" else []), built / programs[language]]
 
 
-def _library_files(language):
+def _require_toolchain(language):
     for name in TOOLCHAINS[language]:
         program(name)
+
+
+def _library_files(language):
+    _require_toolchain(language)
     unbuilt = {Path("sdk", language, name) for name in ("README.md", "planted.json")}
     files = [each for each in _files(Path("sdk", language)) if each not in unbuilt]
     return [*files, Path("proto", "api.proto"), Path("proto", "queue.proto")]
