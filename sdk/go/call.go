@@ -4,6 +4,7 @@
 package liftbridge
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -69,6 +70,8 @@ type plan struct {
 	turns  *turns
 	// leader is optional. It picks the address that saves a hop from those of the partitions' leaders.
 	leader func(map[int32]string) string
+	// silence replaces maxSilence if it is set.
+	silence time.Duration
 	// alsoRetry has permanent reasons after which this call starts over.
 	alsoRetry []Reason
 }
@@ -93,7 +96,7 @@ func (c *Client) persist(ctx context.Context, plan plan, attempt func(*call) err
 		if err != nil {
 			return err
 		}
-		began, call := time.Now(), newCall(ctx, conn, silences)
+		began, call := time.Now(), newCall(ctx, conn, cmp.Or(plan.silence, maxSilence), silences)
 		err = attempt(call)
 		call.cancel(nil)
 		call.watchdog.Stop()
@@ -136,24 +139,25 @@ type call struct {
 	ctx       context.Context
 	cancel    context.CancelCauseFunc
 	watchdog  *time.Timer
+	silence   time.Duration
 	silences  int // earlier attempts in a row that fell silent before they were established
 	responses atomic.Int64
 }
 
-func newCall(ctx context.Context, conn *connection, silences int) *call {
-	c := &call{conn: conn, silences: silences}
+func newCall(ctx context.Context, conn *connection, silence time.Duration, silences int) *call {
+	c := &call{conn: conn, silence: silence, silences: silences}
 	c.ctx, c.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
-	c.watchdog = time.AfterFunc(maxSilence, func() { c.cancel(errSilent) })
+	c.watchdog = time.AfterFunc(silence, func() { c.cancel(errSilent) })
 	return c
 }
 
-// established reports whether the server has sent more than the confirmation of the call.
+// established reports whether the server has sent more than one response, the first of which may only confirm the call.
 func (c *call) established() bool { return c.responses.Load() > 1 }
 
 // expect cancels the call if the server stays silent. On a narrow link, every attempt could run out of time in its
 // first large message, so the limit grows from the third attempt on.
 func (c *call) expect() {
-	limit := maxSilence
+	limit := c.silence
 	if !c.established() {
 		limit <<= min(max(c.silences-1, 0), 3)
 	}

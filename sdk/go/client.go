@@ -91,7 +91,7 @@ func NewClient(config Config) (*Client, error) {
 		grpc.WithDisableServiceConfig(),
 		// With gRPC's default buffers and windows, a batch would take many system calls and round trips.
 		grpc.WithWriteBufferSize(512 << 10), grpc.WithReadBufferSize(512 << 10),
-		grpc.WithStaticStreamWindowSize(8 << 20), grpc.WithStaticConnWindowSize(64 << 20),
+		grpc.WithStaticStreamWindowSize(4 << 20), grpc.WithStaticConnWindowSize(64 << 20),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes)),
 	}
 	if config.Token != nil {

@@ -72,8 +72,10 @@ type Producer struct {
 	flushUntil    uint64 // the messages below this number do not linger
 	bufferedBytes int
 	requestBytes  int           // the size at which a request is full
+	largestSent   int           // the size of the largest request since the last one that was too large
 	progress      chan struct{} // closed and replaced when results have been reported
 	closed        bool
+	inFlight      int   // requests that the current call has not answered, even if they have timed out
 	lastFailure   error // of the last call, unless a response has arrived since
 }
 
@@ -231,7 +233,6 @@ func (p *Producer) settle(r *request, response *pb.PublishBatchResponse, err err
 		r.sealed.Free()
 		r.sealed, r.response, r.err = nil, response, err
 		signal(p.reportable)
-		signal(p.sendable)
 	}
 }
 
@@ -375,6 +376,7 @@ func (p *Producer) attempt(ctx context.Context, c *call) (err error) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.inFlight = 0
 	p.lastFailure = err
 	if p.oldestUnanswered() == nil {
 		return nil
@@ -410,25 +412,22 @@ func (p *Producer) send(ctx context.Context, c *call) {
 func (p *Producer) nextRequest(c *call) (mem.BufferSlice, time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	inFlight := 0
 	for _, r := range p.queue {
-		if r.settled() {
+		if r.settled() || r.sentIn == c {
 			continue
-		} else if r.sentIn == c {
-			inFlight++
-			continue
-		}
-		if inFlight >= maxInFlight {
+		} else if p.inFlight >= maxInFlight {
 			break
-		} else if inFlight == 0 {
+		} else if p.inFlight == 0 {
 			c.expect()
 		} else if wait := linger - time.Since(r.created); wait > 0 && r.open != nil && r.number >= p.flushUntil {
 			return nil, wait
 		}
 		r.sentIn = c
+		p.inFlight++
+		p.largestSent = max(p.largestSent, r.size)
 		return p.encode(r), 0
 	}
-	if inFlight == 0 {
+	if p.inFlight == 0 {
 		c.relax()
 	}
 	return nil, 0
@@ -458,10 +457,12 @@ func (p *Producer) receive(c *call) error {
 		number, err := strconv.ParseUint(response.CorrelationId, 10, 64)
 		p.mu.Lock()
 		p.lastFailure = nil
-		// A request that has timed out may be gone.
-		i, found := slices.BinarySearchFunc(p.queue, number, func(r *request, n uint64) int { return cmp.Compare(r.number, n) })
-		if found && err == nil && response.Delay == nil {
-			p.settle(p.queue[i], response, nil)
+		if err == nil && response.Delay == nil {
+			p.inFlight--
+			compare := func(r *request, number uint64) int { return cmp.Compare(r.number, number) }
+			if i, found := slices.BinarySearchFunc(p.queue, number, compare); found { // it may have timed out
+				p.settle(p.queue[i], response, nil)
+			}
 		}
 		c.expect()
 		signal(p.sendable) // the sender relaxes the watchdog if nothing is in flight
@@ -474,19 +475,20 @@ func (p *Producer) receive(c *call) error {
 func (p *Producer) shrink(err error) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	var largest *request
+	var largest *request // nil if it has timed out meanwhile
 	for _, r := range p.queue {
-		if !r.settled() && r.sentIn != nil && (largest == nil || r.size > largest.size) {
+		if !r.settled() && r.sentIn != nil && r.size == p.largestSent {
 			largest = r
 		}
 	}
-	if largest == nil {
+	if p.largestSent == 0 {
 		return false
-	} else if len(largest.callbacks) == 1 {
+	} else if largest != nil && len(largest.callbacks) == 1 {
 		p.settle(largest, nil, err)
-	} else {
+	} else if largest != nil {
 		p.requestBytes = min(p.requestBytes, largest.size/2)
 	}
+	p.largestSent = 0
 	var queue []*request
 	for _, r := range p.queue {
 		r.sentIn = nil

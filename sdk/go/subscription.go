@@ -37,8 +37,10 @@ type Subscription struct {
 func (c *Client) Subscribe(ctx context.Context, s Subscription, handle func(Batch) error) error {
 	plan := plan{name: "subscription", stream: s.Stream, turns: &otherTurns,
 		leader: func(leaders map[int32]string) string { return leaders[s.Partition] }}
-	headers := append(responseCompression(s.Compress), "liftbridge-heartbeat", "3000", "liftbridge-delays", "1")
-	next := s.Start
+	headers := append(responseCompression(s.Compress),
+		"liftbridge-heartbeat", "3000", "liftbridge-delays", "1", "liftbridge-gaps", "1")
+	next, log := s.Start, c.log
+	var readerState string // lets the next server tell whether the offsets still mean the same messages
 	var d delivery
 	return c.persist(ctx, plan, func(c *call) error {
 		defer context.AfterFunc(ctx, func() { c.cancel(nil) })()
@@ -53,12 +55,15 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription, handle func(Batc
 			next = AtOffset(found.Metadata.GetNewestOffset() + 1)
 		}
 		request := &pb.SubscribeRequest{Stream: s.Stream, Partition: s.Partition, Headers: s.Headers,
-			StartPosition: pb.StartPosition_OFFSET, StartOffset: next.offset}
+			StartPosition: pb.StartPosition_OFFSET, StartOffset: next.offset, ReaderState: readerState}
 		if next == Earliest() {
-			request.StartPosition = pb.StartPosition_EARLIEST
+			request.StartPosition, request.ReaderState = pb.StartPosition_EARLIEST, ""
 		}
 		if err := c.ask(pb.API_SubscribeBatches_FullMethodName, headers, request); err != nil {
 			return err
+		}
+		if header, _ := c.Header(); len(header["liftbridge-reader-state"]) > 0 { // receive reports a failure
+			readerState = header["liftbridge-reader-state"][0]
 		}
 		for response := new([]byte); ctx.Err() == nil; c.expect() {
 			if err := c.receive(response); err != nil {
@@ -72,6 +77,10 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription, handle func(Batc
 				if err := handle(Batch{s.Stream, s.Partition, d.Records}); err != nil {
 					return finalError{err}
 				}
+			} else if offset := int64(d.id); offset > next.offset { // a heartbeat has the offset -1
+				log.Warn("liftbridge: messages were removed before they were read",
+					"stream", s.Stream, "partition", s.Partition, "first", next.offset, "next", offset)
+				next = AtOffset(offset)
 			}
 		}
 		return nil

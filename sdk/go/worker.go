@@ -23,6 +23,8 @@ import (
 
 const (
 	maxCredit = 10_000
+	// workerSilence leaves time to continue at another server before the lease of 10 s ends.
+	workerSilence = 6 * time.Second
 	// partitionsInterval is how often a worker looks for added partitions.
 	partitionsInterval = 3 * time.Second
 	// busyFor is how long a partition keeps its share of the credit after its last job has arrived.
@@ -76,8 +78,8 @@ func (c *Client) Work(ctx context.Context, config Worker, handle func(Job) error
 		for len(w.partitions) < count {
 			p := &partition{worker: w, number: int32(len(w.partitions)), started: map[int64]*heldJob{}}
 			w.partitions = append(w.partitions, p)
-			plan := plan{name: "worker", stream: config.Stream, turns: &otherTurns, alsoRetry: []Reason{ReasonAborted},
-				leader: func(leaders map[int32]string) string { return leaders[p.number] }}
+			plan := plan{name: "worker", stream: config.Stream, turns: &otherTurns, silence: workerSilence,
+				alsoRetry: []Reason{ReasonAborted}, leader: func(leaders map[int32]string) string { return leaders[p.number] }}
 			calls.Go(func() { fail(c.persist(connected, plan, p.attempt)) })
 		}
 		w.mu.Unlock()

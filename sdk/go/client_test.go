@@ -1,0 +1,358 @@
+// These tests run the library against scripted servers in memory, with virtual time. tests/system/sdk uses real servers.
+
+package liftbridge
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/reflect/protoregistry"
+
+	"liftbridge.invalid/sdk/pb"
+)
+
+// A script answers pings even while a call hangs, as a proxy does. Its functions get the number of the call, from 1.
+type script struct {
+	pb.UnimplementedAPIServer
+	pb.UnimplementedQueueServer
+	calls     atomic.Int32
+	publish   func(int32, pb.API_PublishBatchesServer) error
+	subscribe func(int32, *pb.SubscribeRequest, pb.API_SubscribeBatchesServer) error
+	consume   func(int32, pb.API_ConsumeServer) error
+	work      func(int32, pb.Queue_WorkServer) error
+}
+
+func (s *script) PublishBatches(call pb.API_PublishBatchesServer) error {
+	return s.publish(s.calls.Add(1), call)
+}
+func (s *script) Consume(call pb.API_ConsumeServer) error { return s.consume(s.calls.Add(1), call) }
+func (s *script) Work(call pb.Queue_WorkServer) error     { return s.work(s.calls.Add(1), call) }
+
+func (s *script) SubscribeBatches(request *pb.SubscribeRequest, call pb.API_SubscribeBatchesServer) error {
+	return s.subscribe(s.calls.Add(1), request, call)
+}
+
+func (s *script) FetchMetadata(context.Context, *pb.FetchMetadataRequest) (*pb.FetchMetadataResponse, error) {
+	return &pb.FetchMetadataResponse{}, nil
+}
+
+func (s *script) run(t *testing.T, test func(*testing.T, *Client)) {
+	synctest.Test(t, func(t *testing.T) {
+		listener, server := bufconn.Listen(1<<20), grpc.NewServer()
+		pb.RegisterAPIServer(server, s)
+		pb.RegisterQueueServer(server, s)
+		go server.Serve(listener)
+		defer server.Stop()
+		dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) })
+		client := must(NewClient(Config{Addresses: []string{"passthrough:///memory"}, DialOptions: []grpc.DialOption{dial},
+			Logger: slog.New(slog.DiscardHandler)}))
+		defer client.Close()
+		test(t, client)
+	})
+}
+
+func hang(call grpc.ServerStream) error { <-call.Context().Done(); return nil }
+
+func refuse(call grpc.ServerStream, code codes.Code, reason Reason) error {
+	call.SetTrailer(metadata.Pairs("liftbridge-reason", string(reason)))
+	return status.Error(code, "refused")
+}
+
+// answer acks each message with its number as its offset, after a delay.
+func answer(call pb.API_PublishBatchesServer, delay time.Duration, seen func(*pb.PublishBatchRequest) error) error {
+	var answering sync.WaitGroup
+	var mu sync.Mutex
+	defer answering.Wait()
+	for request, err := call.Recv(); err == nil; request, err = call.Recv() {
+		if err = seen(request); err != nil {
+			return err
+		}
+		response := &pb.PublishBatchResponse{CorrelationId: request.CorrelationId}
+		for i := range request.Messages {
+			response.Offsets = append(response.Offsets, int64(request.Number)+int64(i))
+		}
+		answering.Go(func() { time.Sleep(delay); mu.Lock(); defer mu.Unlock(); call.Send(response) })
+	}
+	return nil
+}
+
+func accept(*pb.PublishBatchRequest) error { return nil }
+
+// results has the offset or the reason of each message.
+type results []string
+
+func (r *results) add(ack Ack, err error) {
+	if err != nil {
+		*r = append(*r, string(asError(err).Reason))
+	} else {
+		*r = append(*r, fmt.Sprint(ack.Offset))
+	}
+}
+
+func equal(t *testing.T, got any, want string) {
+	t.Helper()
+	if fmt.Sprint(got) != want {
+		t.Errorf("got %v instead of %s", got, want)
+	}
+}
+
+func within(t *testing.T, limit time.Duration, began time.Time) {
+	t.Helper()
+	if took := time.Since(began); took > limit {
+		t.Errorf("it took %v", took)
+	}
+}
+
+func TestStubsLeaveTheNamesOfGoLiftbridgeFree(t *testing.T) {
+	_, file := protoregistry.GlobalFiles.FindFileByPath("api.proto")
+	_, message := protoregistry.GlobalFiles.FindDescriptorByName("proto.Message")
+	equal(t, []bool{file == nil, message == nil}, "[false false]")
+	equal(t, pb.API_Consume_FullMethodName+" "+pb.Queue_Work_FullMethodName, "/proto.API/Consume /liftbridge.queue.Queue/Work")
+}
+
+func TestClassesOfErrors(t *testing.T) {
+	describe := func(code codes.Code, trailer ...string) string {
+		failure := asError(callError(status.Error(code, "text"), metadata.MD{"liftbridge-reason": trailer}))
+		return fmt.Sprint(string(failure.Reason), " ", failure.Class, " ", status.Code(failure))
+	}
+	equal(t, describe(codes.FailedPrecondition, "NOT_LEADER"), "NOT_LEADER wait FailedPrecondition")
+	equal(t, describe(codes.NotFound, "LATER"), "LATER permanent NotFound")
+	equal(t, describe(codes.Unavailable, "LATER"), "LATER reconnect Unavailable")
+	equal(t, describe(codes.Unimplemented), "UNIMPLEMENTED reconnect Unimplemented")
+}
+
+func TestProducerLeavesASilentServerAndResendsWithTheSameNumbers(t *testing.T) {
+	var first *pb.PublishBatchRequest
+	var mu sync.Mutex
+	s := &script{publish: func(number int32, call pb.API_PublishBatchesServer) error {
+		if number == 1 {
+			mu.Lock()
+			first = must(call.Recv())
+			mu.Unlock()
+			return hang(call)
+		}
+		return answer(call, 0, func(again *pb.PublishBatchRequest) error {
+			mu.Lock()
+			defer mu.Unlock()
+			equal(t, []any{again.Producer == first.Producer, again.Number, first.Age, again.Age > 0}, "[true 0 0 true]")
+			return nil
+		})
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		defer within(t, 15*time.Second, time.Now())
+		var got results
+		producer := must(client.NewProducer(ProducerConfig{Stream: "s"}))
+		must(0, producer.Produce(t.Context(), Message{}, got.add))
+		must(0, producer.Close(t.Context()))
+		equal(t, got, "[0]")
+		equal(t, producer.Produce(t.Context(), Message{}, got.add), ErrClosed.Error())
+	})
+}
+
+func TestProducerLeavesASilentServerDespiteAShortDeliveryTimeout(t *testing.T) {
+	s := &script{publish: func(number int32, call pb.API_PublishBatchesServer) error {
+		if number == 1 {
+			return hang(call)
+		}
+		return answer(call, 0, accept)
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		var got results
+		producer := must(client.NewProducer(ProducerConfig{Stream: "s", DeliveryTimeout: 4 * time.Second}))
+		for range 4 {
+			must(0, producer.Produce(t.Context(), Message{}, got.add))
+			must(0, producer.Flush(t.Context()))
+		}
+		must(0, producer.Close(t.Context()))
+		equal(t, got, "[OUTCOME_UNKNOWN OUTCOME_UNKNOWN 2 3]")
+	})
+}
+
+func TestProducerSendsAtOnceWhenIdleAndGathersOtherwise(t *testing.T) {
+	sizes := make(chan int, 100)
+	s := &script{publish: func(_ int32, call pb.API_PublishBatchesServer) error {
+		return answer(call, 100*time.Millisecond, func(r *pb.PublishBatchRequest) error { sizes <- len(r.Messages); return nil })
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		producer := must(client.NewProducer(ProducerConfig{Stream: "s"}))
+		for range 15 {
+			must(0, producer.Produce(t.Context(), Message{}, nil))
+			time.Sleep(3 * time.Millisecond)
+		}
+		equal(t, []int{<-sizes, <-sizes, <-sizes}, "[1 7 7]")
+		must(0, producer.Close(t.Context()))
+	})
+}
+
+func TestProducerBlocksWhenFullAndCloseCanGiveUp(t *testing.T) {
+	s := &script{publish: func(_ int32, call pb.API_PublishBatchesServer) error { return hang(call) }}
+	s.run(t, func(t *testing.T, client *Client) {
+		var got results
+		producer := must(client.NewProducer(ProducerConfig{Stream: "s", MaxBufferedBytes: 250}))
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		for producer.Produce(ctx, Message{Value: make([]byte, 100)}, got.add) == nil {
+		}
+		equal(t, producer.Close(ctx), context.DeadlineExceeded.Error())
+		equal(t, got, "[OUTCOME_UNKNOWN OUTCOME_UNKNOWN]")
+	})
+}
+
+func TestTooLargeMessageFailsAlone(t *testing.T) {
+	s := &script{publish: func(_ int32, call pb.API_PublishBatchesServer) error {
+		return answer(call, time.Millisecond, func(request *pb.PublishBatchRequest) error {
+			if len(request.Messages) > 2 || slices.ContainsFunc(request.Messages, func(m *pb.BatchMessage) bool { return len(m.Value) > 100 }) {
+				return refuse(call, codes.ResourceExhausted, ReasonMessageTooLarge)
+			}
+			return nil
+		})
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		var got results
+		producer := must(client.NewProducer(ProducerConfig{Stream: "s"}))
+		for _, size := range []int{50, 50, 50, 2000, 50, 50, 50} {
+			must(0, producer.Produce(t.Context(), Message{Value: make([]byte, size)}, got.add))
+		}
+		must(0, producer.Close(t.Context()))
+		equal(t, got, "[0 1 2 MESSAGE_TOO_LARGE 4 5 6]")
+	})
+}
+
+func TestSubscriptionResumesAfterSilenceAndReportsAWrongToken(t *testing.T) {
+	s := &script{subscribe: func(number int32, request *pb.SubscribeRequest, call pb.API_SubscribeBatchesServer) error {
+		if number > 2 {
+			return refuse(call, codes.Unauthenticated, ReasonUnauthenticated)
+		}
+		call.Send(&pb.RecordBatch{Records: []*pb.Record{{Offset: request.StartOffset}}})
+		call.Send(&pb.RecordBatch{Offset: -1})
+		return hang(call)
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		var offsets []int64
+		began := time.Now()
+		err := client.Subscribe(t.Context(), Subscription{Stream: "s", Start: AtOffset(7)}, func(batch Batch) error {
+			within(t, 15*time.Second, began)
+			offsets = append(offsets, batch.Records[0].Offset)
+			return nil
+		})
+		equal(t, []any{offsets, errors.Is(err, ReasonUnauthenticated), s.calls.Load() > 3}, "[[7 8] true true]")
+	})
+}
+
+func TestFailingHandlerEndsTheMemberEvenWithATemporaryError(t *testing.T) {
+	var committed atomic.Uint64
+	s := &script{consume: func(_ int32, call pb.API_ConsumeServer) error {
+		for id := range uint64(4) {
+			call.Send(&pb.ConsumeResponse{Id: id + 1, Records: []*pb.Record{{Offset: int64(id + 1)}}})
+		}
+		for request, err := call.Recv(); err == nil; request, err = call.Recv() {
+			committed.Store(request.Commit)
+		}
+		return nil
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		failure := newError(ReasonUnavailable, "of another call")
+		err := client.Consume(t.Context(), Member{Group: "g", Streams: []string{"s"}}, func(batch Batch) error {
+			if batch.Records[0].Offset == 3 {
+				return failure
+			}
+			return nil
+		})
+		equal(t, []any{err == failure, committed.Load(), s.calls.Load()}, "[true 2 1]")
+	})
+}
+
+func TestCredit(t *testing.T) {
+	const ms = time.Millisecond
+	equal(t, []uint32{credit(10, 1, 100*ms, 10*ms), credit(10, 1, 0, 10*ms), credit(10, 1, 100*ms, 5000*ms),
+		credit(10, 1, 100*ms, 0), credit(1, 100, 0, 10*ms), credit(100, 1, 100*ms, 1)}, "[235 35 10 10 1 10000]")
+}
+
+// distantQueue has endless jobs, and answers each request after a round trip.
+func distantQueue(call pb.Queue_WorkServer, roundTrip time.Duration) error {
+	type delayed struct {
+		*pb.WorkResponse
+		due time.Time
+	}
+	responses := make(chan delayed, 1000)
+	var sending sync.WaitGroup
+	defer sending.Wait()
+	defer close(responses)
+	sending.Go(func() {
+		for response := range responses {
+			time.Sleep(time.Until(response.due))
+			call.Send(response.WorkResponse)
+		}
+	})
+	var next int64
+	var held, credit int
+	for request, err := call.Recv(); err == nil; request, err = call.Recv() {
+		response := &pb.WorkResponse{Received: request.Sequence, Confirmed: request.Sequence}
+		if request.Open != nil {
+			response.Opened = &pb.Opened{ReserveMs: 4000}
+		}
+		if request.CreditGiven != nil {
+			credit = int(request.GetCredit())
+		}
+		for held -= len(request.Done) + len(request.Release); held < credit; held++ {
+			response.Jobs = append(response.Jobs, &pb.Job{Offset: next})
+			next++
+		}
+		responses <- delayed{response, time.Now().Add(roundTrip)}
+	}
+	return nil
+}
+
+func TestWorkerKeepsBusyAtADistance(t *testing.T) {
+	s := &script{work: func(_ int32, call pb.Queue_WorkServer) error { return distantQueue(call, 100*time.Millisecond) }}
+	s.run(t, func(t *testing.T, client *Client) {
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		jobs := 0
+		must(0, client.Work(ctx, Worker{Stream: "s", Group: "g"}, func(Job) error { time.Sleep(10 * time.Millisecond); jobs++; return nil }))
+		if jobs < 900 {
+			t.Errorf("%d jobs in 10 s", jobs)
+		}
+	})
+}
+
+func TestWorkerRepeatsAnUnconfirmedResultWithinItsLease(t *testing.T) {
+	reopened := make(chan *pb.WorkRequest, 1)
+	s := &script{work: func(number int32, call pb.Queue_WorkServer) error {
+		request := must(call.Recv())
+		if number == 1 {
+			call.Send(&pb.WorkResponse{Opened: &pb.Opened{ReserveMs: 4000}, Received: 1, Jobs: []*pb.Job{{Offset: 5}}, Deliveries: []uint32{2}})
+			return hang(call)
+		}
+		reopened <- request
+		return refuse(call, codes.NotFound, ReasonQueueNotFound)
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		defer within(t, 8*time.Second, time.Now())
+		err := client.Work(t.Context(), Worker{Stream: "s", Group: "g"}, func(Job) error { return nil })
+		request := <-reopened
+		working := request.Open.Working[0]
+		equal(t, []any{errors.Is(err, ReasonQueueNotFound), request.Open.Attempt, working.Offset, working.Delivery, request.Done}, "[true 2 5 2 [5]]")
+	})
+}
+
+func TestProduceDoesNotAllocateForEachMessage(t *testing.T) {
+	p := &Producer{config: ProducerConfig{MaxBufferedBytes: 1 << 30, MaxBufferedMessages: 1 << 20}, requestBytes: maxRequestBytes}
+	key, value := []byte("key"), make([]byte, 256)
+	produce := func() { must(0, p.Produce(t.Context(), Message{key, value, Headers{{"name", key}}}, nil)) }
+	equal(t, testing.AllocsPerRun(10_000, produce), "0")
+}
