@@ -1,22 +1,17 @@
 module orders
 
-go 1.26.0
+go 1.25.0
 
-tool (
-	google.golang.org/grpc/cmd/protoc-gen-go-grpc
-	google.golang.org/protobuf/cmd/protoc-gen-go
-)
+require liftbridge.invalid/sdk v0.0.0
 
 require (
-	github.com/klauspost/compress v1.20.3
-	google.golang.org/grpc v1.86.0
-	google.golang.org/protobuf v1.36.12
+	github.com/klauspost/compress v1.20.3 // indirect
+	golang.org/x/net v0.57.0 // indirect
+	golang.org/x/sys v0.47.0 // indirect
+	golang.org/x/text v0.40.0 // indirect
+	google.golang.org/genproto/googleapis/rpc v0.0.0-20260706201446-f0a921348800 // indirect
+	google.golang.org/grpc v1.84.1 // indirect
+	google.golang.org/protobuf v1.36.12 // indirect
 )
 
-require (
-	golang.org/x/net v0.60.0 // indirect
-	golang.org/x/sys v0.48.0 // indirect
-	golang.org/x/text v0.42.0 // indirect
-	google.golang.org/genproto/googleapis/rpc v0.0.0-20260921155816-b14227669459 // indirect
-	google.golang.org/grpc/cmd/protoc-gen-go-grpc v1.6.2 // indirect
-)
+replace liftbridge.invalid/sdk => ../../sdk/go

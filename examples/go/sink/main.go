@@ -3,7 +3,7 @@
 // Each partition has a file of lines, and a position with the next offset and the valid size of that file. Replacing
 // the position commits both at once, as a transaction would in a database.
 //
-//	go generate && go run ./sink ADDRESS STREAM DIRECTORY
+//	go run ./sink ADDRESS STREAM DIRECTORY
 package main
 
 import (
@@ -17,10 +17,7 @@ import (
 	"syscall"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-
-	lb "orders/liftbridge"
+	liftbridge "liftbridge.invalid/sdk"
 )
 
 func readPosition(partition int32) (next, size int64, err error) {
@@ -50,7 +47,7 @@ func start(_ string, partition int32) (int64, error) {
 	return next, err
 }
 
-func store(batch *lb.ConsumeResponse) error {
+func store(batch liftbridge.Batch) error {
 	file, err := os.OpenFile(fmt.Sprint(batch.Partition, ".lines"), os.O_WRONLY|os.O_CREATE, 0o666)
 	if err != nil {
 		return err
@@ -64,7 +61,7 @@ func store(batch *lb.ConsumeResponse) error {
 	if err != nil {
 		return err
 	}
-	records := slices.DeleteFunc(batch.Records, func(record *lb.Record) bool { return record.Offset < next })
+	records := slices.DeleteFunc(batch.Records, func(record liftbridge.Record) bool { return record.Offset < next })
 	if skipped := len(batch.Records) - len(records); skipped > 0 {
 		log.Printf("skipped %d messages that another member has stored", skipped)
 	}
@@ -85,14 +82,14 @@ func main() {
 	if len(os.Args) != 4 {
 		log.Fatal("usage: sink ADDRESS STREAM DIRECTORY")
 	}
-	conn, err := grpc.NewClient(os.Args[1], grpc.WithTransportCredentials(insecure.NewCredentials()))
+	client, err := liftbridge.NewClient(liftbridge.Config{Addresses: []string{os.Args[1]}})
 	if err = errors.Join(err, os.Chdir(os.Args[3])); err != nil {
 		log.Fatal(err)
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	member := lb.Member{Group: "sink", Streams: []string{os.Args[2]}, Timeout: 10 * time.Second, Handle: store, Start: start}
-	if err = lb.Consume(ctx, lb.NewAPIClient(conn), member); ctx.Err() == nil {
+	member := liftbridge.Member{Group: "sink", Streams: []string{os.Args[2]}, Timeout: 10 * time.Second, StartAt: start}
+	if err = client.Consume(ctx, member, store); err != nil {
 		log.Fatal(err)
 	}
 }
