@@ -17,12 +17,16 @@ import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.Executor;
 import java.util.concurrent.TimeUnit;
+import java.util.function.Predicate;
+import java.util.regex.Pattern;
 import liftbridge.proto.APIGrpc;
 import liftbridge.proto.CreateStreamRequest;
 
 /** The connection to a cluster, which threads can share. It connects when it is first used. */
 public final class Client implements AutoCloseable {
   static final System.Logger LOG = System.getLogger("liftbridge");
+  private static final Predicate<String> LOOPBACK =
+      Pattern.compile("(localhost|127(\\.\\d+){3}|\\[::1]):\\d+").asMatchPredicate();
   private static final long UNARY_TIMEOUT_MS = 60_000;
 
   final Servers servers;
@@ -78,7 +82,10 @@ public final class Client implements AutoCloseable {
       return this;
     }
 
-    /** Sets a function that is asked for the token of each call, from any thread. It needs TLS. */
+    /**
+     * Sets a function that is asked for the token of each call, from any thread. It needs TLS,
+     * except on loopback.
+     */
     public Builder token(Callable<String> token) {
       this.token = token;
       return this;
@@ -86,8 +93,8 @@ public final class Client implements AutoCloseable {
 
     /** Returns the client. */
     public Client build() {
-      if (token != null && tls == null) {
-        throw new IllegalStateException("a token needs TLS");
+      if (token != null && tls == null && !addresses.stream().allMatch(LOOPBACK)) {
+        throw new IllegalStateException("a token needs TLS, except on loopback");
       }
       ChannelCredentials transport =
           tls == null ? InsecureChannelCredentials.create() : tls.build();

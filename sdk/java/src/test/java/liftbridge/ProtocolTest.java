@@ -1,0 +1,209 @@
+package liftbridge;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertNotEquals;
+import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertSame;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import io.grpc.Status;
+import java.io.IOException;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Predicate;
+import liftbridge.FakeServer.Peer;
+import liftbridge.proto.APIGrpc;
+import liftbridge.proto.BatchRefusal;
+import liftbridge.proto.ConsumeResponse;
+import liftbridge.proto.FetchPartitionMetadataResponse;
+import liftbridge.proto.Opened;
+import liftbridge.proto.PartitionMetadata;
+import liftbridge.proto.PublishAsyncError;
+import liftbridge.proto.PublishBatchResponse;
+import liftbridge.proto.QueueGrpc;
+import liftbridge.proto.Record;
+import liftbridge.proto.RecordBatch;
+import liftbridge.proto.WorkRequest;
+import liftbridge.proto.WorkResponse;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+
+/** What the library sends when a call breaks at a chosen moment. */
+@Timeout(60)
+class ProtocolTest {
+  private FakeServer server;
+  private Client client;
+
+  @BeforeEach
+  void start() throws IOException {
+    server = new FakeServer();
+    var tokens = new AtomicInteger();
+    client =
+        Client.builder(server.address()).token(() -> "token" + tokens.incrementAndGet()).build();
+  }
+
+  @AfterEach
+  @Timeout(60)
+  void stop() {
+    server.close();
+    client.close();
+  }
+
+  private static Throwable failureOf(CompletableFuture<?> future) {
+    return assertThrows(ExecutionException.class, future::get).getCause();
+  }
+
+  @Test
+  void producerResendsWithTheSameNumbersAndANewToken() throws Exception {
+    var producer = client.producer("orders").start();
+    var result = producer.send(Message.of("ann", "tea"));
+    var broken = server.accept(APIGrpc.getPublishBatchesMethod());
+    var sent = broken.take();
+    broken.fail(Status.UNAVAILABLE, Reason.UNAVAILABLE);
+
+    var call = server.accept(APIGrpc.getPublishBatchesMethod());
+    var resent = call.take();
+    assertTrue(resent.getAge() > 0);
+    assertEquals(sent, resent.toBuilder().clearAge().build());
+    var token = Call.key("authorization");
+    assertNotEquals(broken.headers().get(token), call.headers().get(token));
+    call.send(
+        PublishBatchResponse.newBuilder()
+            .setCorrelationId(resent.getCorrelationId())
+            .addPartitions(2)
+            .addOffsets(7)
+            .build());
+    producer.flush();
+    assertEquals(new Ack(2, 7), result.getNow(null));
+    producer.close();
+    assertThrows(IllegalStateException.class, () -> producer.send(Message.of("ann", "late")));
+  }
+
+  @Test
+  void refusalFailsItsMessage() throws Exception {
+    var result = client.producer("orders").start().send(Message.of("ann", "tea"));
+    var call = server.accept(APIGrpc.getPublishBatchesMethod());
+    var refusal =
+        BatchRefusal.newBuilder()
+            .addIndexes(0)
+            .setError(PublishAsyncError.newBuilder().setReasonCode("READONLY"));
+    call.send(
+        PublishBatchResponse.newBuilder()
+            .setCorrelationId(call.take().getCorrelationId())
+            .addOffsets(-1)
+            .addRefusals(refusal)
+            .build());
+    assertEquals("READONLY", ((LiftbridgeException) failureOf(result)).reason());
+  }
+
+  @Test
+  void newOnlySubscriptionKeepsItsPlace() throws Exception {
+    var offsets = new LinkedBlockingQueue<Long>();
+    var starting =
+        new FutureTask<>(
+            () ->
+                client
+                    .subscription("orders", 0)
+                    .newOnly()
+                    .start(each -> offsets.add(each.offset())));
+    new Thread(starting).start();
+    var lookup = server.accept(APIGrpc.getFetchPartitionMetadataMethod());
+    lookup.send(
+        FetchPartitionMetadataResponse.newBuilder()
+            .setMetadata(PartitionMetadata.newBuilder().setHighWatermark(4))
+            .build());
+    lookup.end();
+    server.accept(APIGrpc.getSubscribeBatchesMethod()).fail(Status.UNAVAILABLE, Reason.UNAVAILABLE);
+
+    var call = server.accept(APIGrpc.getSubscribeBatchesMethod());
+    assertEquals(5, call.take().getStartOffset());
+    call.send(RecordBatch.newBuilder().addRecords(Record.newBuilder().setOffset(5)).build());
+    call.fail(Status.UNAVAILABLE, Reason.UNAVAILABLE);
+
+    call = server.accept(APIGrpc.getSubscribeBatchesMethod());
+    assertEquals(6, call.take().getStartOffset());
+    call.fail(Status.NOT_FOUND, Reason.STREAM_DELETED);
+    assertEquals(
+        "STREAM_DELETED", ((LiftbridgeException) failureOf(starting.get().done())).reason());
+    assertEquals(List.of(5L), List.copyOf(offsets));
+  }
+
+  @Test
+  void failingHandlerLeavesTheGroupWithoutACommit() throws Exception {
+    var temporary = new LiftbridgeException(Reason.UNAVAILABLE, "of a call in the handler", null);
+    var member =
+        client
+            .member("billing", "orders")
+            .positions((stream, partition) -> 9)
+            .start(
+                messages -> {
+                  throw temporary;
+                });
+    var call = server.accept(APIGrpc.getConsumeMethod());
+    assertTrue(call.take().hasOpen());
+    call.send(ConsumeResponse.newBuilder().setId(1).setKind(ConsumeResponse.Kind.ASSIGNED).build());
+    assertEquals(9, call.take().getStarts(0).getOffset());
+    call.send(
+        ConsumeResponse.newBuilder().setId(2).addRecords(Record.newBuilder().setOffset(9)).build());
+    assertNull(call.take());
+    call.end();
+    assertSame(temporary, failureOf(member.done()));
+  }
+
+  private static WorkRequest until(
+      Peer<WorkRequest, WorkResponse> call, Predicate<WorkRequest> wanted)
+      throws InterruptedException {
+    WorkRequest request;
+    do {
+      request = call.take();
+    } while (request != null && !wanted.test(request));
+    return request;
+  }
+
+  @Test
+  void workerReclaimsItsRunningJobAndDropsItsReserve() throws Exception {
+    var mayFinish = new CompletableFuture<Void>();
+    var started = new LinkedBlockingQueue<Long>();
+    var worker =
+        client
+            .worker("shipping", "orders")
+            .start(
+                job -> {
+                  started.add(job.message().offset());
+                  mayFinish.get();
+                });
+    var opened =
+        WorkResponse.newBuilder()
+            .setOpened(Opened.newBuilder().setReserveMs(60_000))
+            .setReceived(1);
+    var job = liftbridge.proto.Job.newBuilder();
+    var broken = server.accept(QueueGrpc.getWorkMethod());
+    var open = broken.take().getOpen();
+    broken.send(opened.clone().addJobs(job.setOffset(3)).addJobs(job.setOffset(4)).build());
+    assertEquals(3, started.take());
+    broken.fail(Status.UNAVAILABLE, Reason.UNAVAILABLE);
+
+    var call = server.accept(QueueGrpc.getWorkMethod());
+    var reopen = call.take().getOpen();
+    assertEquals(open.getWorker(), reopen.getWorker());
+    assertTrue(reopen.getAttempt() > open.getAttempt());
+    assertEquals(3, reopen.getWorking(0).getOffset());
+    call.send(opened.build());
+    new Thread(worker::close).start();
+    mayFinish.complete(null);
+    var result = until(call, request -> request.getDoneCount() > 0);
+    assertEquals(List.of(3L), result.getDoneList());
+    assertNull(until(call, request -> request.getStartCount() > 0));
+    call.send(WorkResponse.newBuilder().setConfirmed(result.getSequence()).build());
+    call.end();
+    worker.done().get();
+    assertEquals(List.of(), List.copyOf(started));
+  }
+}
