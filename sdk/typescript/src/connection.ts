@@ -10,6 +10,8 @@ const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   "grpc-node.flow_control_window": 4 << 20,
   "grpc.use_local_subchannel_pool": 1,
   "grpc.enable_retries": 0,
+  // grpc-js reports a write as done at once if it fits this buffer. A handler could then block before it is sent.
+  "grpc.per_rpc_retry_buffer_size": 0,
   "grpc.enable_channelz": 0,
 };
 

@@ -1,9 +1,10 @@
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
 import { test, type TestContext } from "node:test";
 import { status } from "@grpc/grpc-js";
 import { api, type Job, queue } from "../src/index.js";
 import { creditFor } from "../src/worker.js";
-import { connected, gate } from "./fake-server.js";
+import { connected, fakeServer, gate } from "./fake-server.js";
 
 const { consume, fetchMetadata, subscribeBatches } = api.APIService;
 
@@ -111,4 +112,21 @@ test("after a handler has blocked the event loop, the reserve waits for the serv
   await call.next(({ done }) => done.length);
   assert.deepEqual(handled, [0n, 2n]);
   await stop();
+});
+
+test("the start of a job reaches the server although its handler blocks the event loop", async (t) => {
+  const { address, accept } = await fakeServer(t);
+  const program = `
+    import { readSync } from "node:fs";
+    import { Client } from "${new URL("../src/index.js", import.meta.url)}";
+    const handler = () => (readSync(0, Buffer.alloc(1)), process.exit());
+    await new Client({ servers: "${address}" }).work({ stream: "s", group: "g", handler });`;
+  const child = spawn(process.execPath, ["--input-type=module", "-e", program]);
+  t.after(() => child.kill());
+  (await accept(fetchMetadata)).respond(api.FetchMetadataResponse.create());
+  const call = await accept(queue.QueueService.work);
+  await call.next();
+  const opened = { reserveMs: 60_000, leaseMs: 60_000 };
+  call.stream.write(queue.WorkResponse.create({ opened, received: 1n, jobs: [{ offset: 5n }] }));
+  assert.deepEqual((await call.next(({ start }) => start.length)).start, [5n]);
 });
