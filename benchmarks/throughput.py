@@ -1,6 +1,6 @@
 """Throughput with batches, beside Kafka and JetStream.
 
-    python benchmarks/throughput.py [--only "16 KiB"] [--systems batches,kafka] [--plot throughput.png]
+    python benchmarks/throughput.py [--only "16 KiB"] [--systems library,kafka] [--plot throughput.png]
 
 The systems run side by side and get each workload in turns, as in `real_clients.py`. Workloads with the same
 settings share their servers, so that Kafka's JVM stays warm. README.md describes the method.
@@ -58,11 +58,12 @@ class Workload:
     groups: int = 0
 
 
-BATCHES, SINGLE = {"system": "batches"}, {"system": "liftbridge"}
+LIBRARY, BATCHES, SINGLE = {"system": "sdk"}, {"system": "batches"}, {"system": "liftbridge"}
 SYSTEMS = {
-    "batches": System("Liftbridge", "liftbridge", BATCHES, color="#1565c0"),
+    "library": System("Liftbridge", "liftbridge", LIBRARY, color="#1565c0"),
+    "batches": System("Liftbridge, plain stubs", "liftbridge", BATCHES),
     "subscribed": System(
-        "Liftbridge, NATS subscriber", "liftbridge", BATCHES, color="#64b5f6", has_nats_subscriber=True
+        "Liftbridge, NATS subscriber", "liftbridge", LIBRARY, color="#64b5f6", has_nats_subscriber=True
     ),
     "kafka": System("Kafka, no linger", "kafka", {"system": "kafka"}, color="#616161"),
     "kafka-linger": System(
@@ -74,13 +75,13 @@ SYSTEMS = {
     "grpcio-batches": System("grpcio, batches", "liftbridge", BATCHES),
 }
 KAFKA, GRPCIO = ("kafka", "kafka-linger"), ("grpcio-batches", "grpcio")
-PUBLISHERS = ("batches", "subscribed", *KAFKA, "jetstream")
+PUBLISHERS = ("library", "batches", "subscribed", *KAFKA, "jetstream")
 
 
 def _events(messages: int, settings: Settings, partitions: int, groups: int = 0) -> Workload:
     """Return a workload in which producers send keyed messages, and a reader or some groups follow."""
     load = Load("events", messages, clients=PRODUCERS)
-    return Workload(load, settings, ("batches", "subscribed", *KAFKA), partitions, groups)
+    return Workload(load, settings, ("library", "batches", "subscribed", *KAFKA), partitions, groups)
 
 
 WORKLOADS = {
@@ -95,7 +96,9 @@ WORKLOADS = {
     "publish 1 KiB": Workload(Load("pipeline", 150_000, size=1024), ONE, PUBLISHERS),
     "publish 16 KiB": Workload(Load("pipeline", 10_000, size=16_384), ONE, (*PUBLISHERS, "go-liftbridge")),
     "publish 64 KiB": Workload(Load("pipeline", 2_500, size=65_536), ONE, (*PUBLISHERS, "go-liftbridge")),
-    "replay 256 bytes": Workload(Load("replay", 1_000_000), ONE, ("batches", "kafka", "jetstream")),
+    "replay 256 bytes": Workload(
+        Load("replay", 1_000_000), ONE, ("library", "batches", "kafka", "jetstream")
+    ),
     "Python, publish": Workload(Load("pipeline", 150_000), ONE, GRPCIO),
     "Python, replay": Workload(Load("replay", 300_000), ONE, GRPCIO),
     "3 replicas with syncs, 256 bytes": Workload(Load("pipeline", 150_000), THREE_DURABLE, PUBLISHERS),

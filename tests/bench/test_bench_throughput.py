@@ -1,4 +1,4 @@
-"""The benchmarks `throughput`, `group_reading`, `group_joins`, `idle_readers` and `plain_messages`."""
+"""The benchmarks `throughput` and `scaling`, and those of groups, idle readers and plain messages."""
 
 import struct
 import subprocess
@@ -34,7 +34,7 @@ def test_jvm_is_steady_only_when_it_gets_neither_faster_nor_cheaper(part):
 
 
 def test_ratio_is_to_the_better_kafka(part):
-    rates = {"batches": 300, "kafka": 100, "kafka-linger": 200}
+    rates = {"library": 300, "kafka": 100, "kafka-linger": 200}
     found = part("throughput").rows("w", {key: turns(part, [rate]) for key, rate in rates.items()})
     assert [row[1:4] for row in found] == [
         ["Liftbridge", "300", "1.50"],
@@ -46,14 +46,23 @@ def test_ratio_is_to_the_better_kafka(part):
 @pytest.mark.timeout(900)
 def test_go_and_python_stubs_publish_and_replay(part, monkeypatch, capsys):
     program("go")
-    systems = "--systems=batches,subscribed,grpcio,grpcio-batches"
+    systems = "--systems=library,batches,subscribed,grpcio,grpcio-batches"
     workloads = ["--only=1 server, 12", "--only=publish 256", "--only=replay", "--only=Python"]
     run(part, monkeypatch, "throughput", systems, *workloads, "--share=0.01", "--turns=1")
     assert [row[1] for row in rows(capsys.readouterr().out, "throughput")] == [
-        *["Liftbridge", "Liftbridge, NATS subscriber"] * 2,
-        "Liftbridge",
+        *["Liftbridge", "Liftbridge, plain stubs", "Liftbridge, NATS subscriber"] * 2,
+        *["Liftbridge", "Liftbridge, plain stubs"],
         *["grpcio, batches", "grpcio, single messages"] * 2,
     ]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_scaling_compares_a_cluster_with_separate_ones(part, monkeypatch, capsys):
+    program("go")
+    run(part, monkeypatch, "scaling", "--servers=3", "--share=0.02", "--turns=1")
+    ((servers, *costs, _, _, _),) = rows(capsys.readouterr().out, "scaling")
+    assert servers == "3" and all(float(each) > 0 for each in costs)
 
 
 @pytest.mark.long
