@@ -4,6 +4,7 @@
 // The stubs' producers are spread over the servers, which choose the partitions by key. franz-go chooses them itself.
 // Each producer has at most -window messages in flight, and both readers read from the leaders. Members of the stubs are
 // spread over the servers and commit each response; those of franz-go commit ten times a second.
+// The library (sdk.go) spreads its calls in the same way, and also numbers its messages, as franz-go does.
 package main
 
 import (
