@@ -190,6 +190,16 @@ def driver_command(language, built=None):
     return _command(language, built, go="driver", java="liftbridge.Driver", typescript="dist/test/driver.js")
 
 
+def source_command(language, folder):
+    """Return the command line of a test's own program, which uses a library or its stubs."""
+    built = library(language)
+    if language == "go":
+        return [program("go"), "run", "-C", built, folder / "main.go"]
+    if language == "java":
+        return _command(language, built, java=folder / "Main.java")
+    return [program("node"), folder / "main.mjs", built]
+
+
 def orders_command(language):
     """Return the command line of the example "orders"."""
     return _command(language, example(language), go="orders", java="Orders", typescript="dist/orders.js")

@@ -1,5 +1,10 @@
 """The subscriptions, members and workers of the libraries, at one server."""
 
+import os
+import subprocess
+from pathlib import Path
+
+import client_builds
 import pytest
 from batch_calls import publish_batch
 from calls import create, fresh, read_all
@@ -79,6 +84,16 @@ def test_subscription_to_new_messages_misses_none_if_its_call_breaks_before_the_
     subscription.wait(lambda: "second" in values(subscription))
     subscription.close()
     assert values(subscription) == ["first", "second"]
+
+
+def test_compressed_responses_can_be_read(language, api, server, relay):
+    """Java and TypeScript use plain stubs for this, as docs/guides/other-languages.md describes."""
+    stream = create(api)
+    add(api, stream, "x" * 500_000)
+    command = client_builds.source_command(language, Path(__file__).with_name("compressed_reader"))
+    environment = os.environ | {"CGO_ENABLED": "0"}  # as in the library's build, whose packages Go reuses
+    assert int(subprocess.check_output([*command, relay.addresses[0], stream], env=environment)) == 500_000
+    assert relay.passed(server.server_id, CLIENT) < 50_000
 
 
 def test_member_starts_at_its_own_offset_and_leaves_when_its_handler_fails(drivers, api, client):
