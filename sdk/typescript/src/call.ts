@@ -42,6 +42,7 @@ export class Call<In, Out> {
     private readonly onEnd: () => void,
   ) {
     const { path, requestSerialize, responseDeserialize } = method;
+    connection.dial();
     this.#stream = connection.client.makeBidiStreamRequest(
       path,
       requestSerialize,

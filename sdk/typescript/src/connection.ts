@@ -1,6 +1,10 @@
 // One gRPC channel to one address. It closes its sockets when its last user has released it.
+import { AsyncLocalStorage } from "node:async_hooks";
+import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import type { Socket } from "node:net";
 import * as grpc from "@grpc/grpc-js";
+
+const { CONNECTING, IDLE, READY, SHUTDOWN } = grpc.connectivityState;
 
 const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   // A short timeout would expire whenever a handler blocks the event loop, so `Call` detects frozen servers instead.
@@ -15,41 +19,9 @@ const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   "grpc.enable_channelz": 0,
 };
 
-/**
- * Credentials that remember their sockets. grpc-js closes a socket only after its handshake and its writes have
- * finished, so one to a frozen server would keep the process alive.
- */
-class SocketOwner extends grpc.ChannelCredentials {
-  readonly sockets = new Set<Socket>();
-
-  constructor(private readonly inner: grpc.ChannelCredentials) {
-    super();
-  }
-
-  _isSecure(): boolean {
-    return this.inner._isSecure();
-  }
-
-  _equals(other: grpc.ChannelCredentials): boolean {
-    return other === this;
-  }
-
-  _createSecureConnector(
-    ...args: Parameters<grpc.ChannelCredentials["_createSecureConnector"]>
-  ): grpc.experimental.SecureConnector {
-    const connector = this.inner._createSecureConnector(...args);
-    const connect = connector.connect.bind(connector);
-    connector.connect = (socket) => {
-      this.sockets.add(socket.once("close", () => this.sockets.delete(socket)));
-      return connect(socket);
-    };
-    return connector;
-  }
-}
-
 export class Connection {
   readonly client: grpc.Client;
-  readonly #credentials: SocketOwner;
+  readonly #sockets = new Set<Socket>();
   users = 1;
 
   constructor(
@@ -57,18 +29,48 @@ export class Connection {
     credentials: grpc.ChannelCredentials,
     options: grpc.ChannelOptions = {},
   ) {
-    this.#credentials = new SocketOwner(credentials);
-    this.client = new grpc.Client(address, this.#credentials, { ...CHANNEL_OPTIONS, ...options });
+    this.client = new grpc.Client(address, credentials, { ...CHANNEL_OPTIONS, ...options });
   }
 
   get isConnecting(): boolean {
-    return this.client.getChannel().getConnectivityState(false) === grpc.connectivityState.CONNECTING;
+    return this.client.getChannel().getConnectivityState(false) === CONNECTING;
+  }
+
+  /**
+   * Connects an idle channel, and remembers its sockets. grpc-js closes a socket only after its handshake and its
+   * writes have finished, so one to a frozen server would keep the process alive.
+   *
+   * Node announces every socket of the process, and the asynchronous context tells which are this channel's. The
+   * program's own callbacks must therefore never run in that context, as those of the generated stubs would.
+   */
+  dial(): void {
+    const channel = this.client.getChannel();
+    if (channel.getConnectivityState(false) !== IDLE) return;
+    const isOurs = new AsyncLocalStorage<boolean>();
+    const remember = (message: unknown) => {
+      const { socket } = message as { socket: Socket };
+      if (isOurs.getStore()) this.#sockets.add(socket.once("close", () => this.#sockets.delete(socket)));
+    };
+    const finish = () => {
+      unsubscribe("net.client.socket", remember);
+      isOurs.disable(); // while it is enabled, it slows down all promises of the process
+    };
+    // `waitForReady` would not do, because it makes a closed channel connect again.
+    const watch = () => {
+      const state = channel.getConnectivityState(false);
+      // A channel can still create a socket in the turn that closes it.
+      if (state === READY || state === SHUTDOWN) setImmediate(finish);
+      else channel.watchConnectivityState(state, Infinity, watch);
+    };
+    subscribe("net.client.socket", remember);
+    isOurs.run(true, () => channel.getConnectivityState(true));
+    watch();
   }
 
   release(): void {
     if (--this.users > 0) return;
     this.client.close();
     // The last user may be running in a callback of one of these sockets.
-    setImmediate(() => this.#credentials.sockets.forEach((socket) => socket.destroy()));
+    setImmediate(() => this.#sockets.forEach((socket) => socket.destroy()));
   }
 }

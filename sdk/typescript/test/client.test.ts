@@ -1,8 +1,9 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { once } from "node:events";
-import { type AddressInfo, createServer } from "node:net";
+import { type AddressInfo, connect, createServer } from "node:net";
 import { test } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { promisify } from "node:util";
 import { Metadata, status } from "@grpc/grpc-js";
 import { fromStatus } from "../src/errors.js";
@@ -84,4 +85,20 @@ test("a program ends after close, although a frozen server never finishes its TL
   await once(socket, "data");
   running.child.stdin?.end();
   assert.equal((await running).stdout, "the client is closed\n");
+});
+
+test("close leaves the sockets of the program open", async (t) => {
+  const echo = createServer((socket) => socket.pipe(socket)).listen(0, "127.0.0.1");
+  t.after(() => echo.close());
+  await once(echo, "listening");
+  const { client, accept } = await connected(t);
+  const created = client.ensureStream("s");
+  await nextTurn(); // the client is connecting now
+  const socket = connect((echo.address() as AddressInfo).port, "127.0.0.1");
+  t.after(() => socket.destroy());
+  (await accept(createStream)).respond(api.CreateStreamResponse.create());
+  await created;
+  await client.close();
+  await nextTurn();
+  assert.equal(socket.destroyed, false);
 });
