@@ -8,6 +8,7 @@ import { fromStatus, LiftbridgeError } from "./errors.js";
 
 const CONNECT_SECONDS = 4;
 export const SILENCE_SECONDS = 10;
+const MAX_SILENCE_SECONDS = 40;
 
 export interface Method<In, Out> {
   path: string;
@@ -121,5 +122,24 @@ export class Call<In, Out> {
     this.#writes.forEach((resolve) => resolve());
     this.#wake?.();
     this.onEnd();
+  }
+}
+
+/** Allows more silence if one call after another was silent, because the link may be too slow for a large message. */
+export class Patience {
+  #call: Pick<Call<unknown, unknown>, "silenceSeconds" | "wasSilent"> | undefined;
+  #silentCalls = 0;
+
+  /** Sets the limit of the next call of an operation. */
+  apply<In, Out>(call: Call<In, Out>): void {
+    if (this.#call?.wasSilent) this.#silentCalls++;
+    this.#call = call;
+    call.silenceSeconds = Math.min(SILENCE_SECONDS * Math.max(this.#silentCalls, 1), MAX_SILENCE_SECONDS);
+  }
+
+  /** Returns to the usual limit, because the operation has made progress. */
+  reset(): void {
+    this.#silentCalls = 0;
+    if (this.#call) this.#call.silenceSeconds = SILENCE_SECONDS;
   }
 }

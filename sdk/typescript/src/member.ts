@@ -4,11 +4,13 @@
 // - Nothing is committed before its handler has returned, and nothing at all after a handler has failed.
 // - Responses of a call that has ended are dropped, because their partitions may have another owner by now.
 import { randomUUID } from "node:crypto";
-import type { Call } from "./call.js";
+import { type Call, Patience } from "./call.js";
 import { hasReason, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
 import { onAbort, Retries } from "./retries.js";
 import type { Transport } from "./transport.js";
+
+const { ASSIGNED, GAP, HEARTBEAT, RECORDS } = api.ConsumeResponse_Kind;
 
 /** Records of one partition, in the order of their offsets. */
 export interface Batch {
@@ -35,6 +37,7 @@ export class Member {
   readonly #what: string;
   readonly #first: api.ConsumeRequest;
   readonly #retries: Retries;
+  readonly #patience = new Patience();
   #failure: { error: unknown } | undefined;
 
   constructor(
@@ -74,10 +77,12 @@ export class Member {
     const undo = onAbort(this.stop, () => (call ? isHandling || call.end() : abandon.abort()));
     try {
       call = await this.transport.open(api.APIService.consume, { signal: abandon.signal });
+      this.#patience.apply(call);
       void call.write(this.#first);
       if (this.stop.aborted) call.end();
       for await (const response of call) {
         this.#retries.reset();
+        if (response.kind === RECORDS || response.kind === HEARTBEAT) this.#patience.reset();
         if (call.ended || this.stop.aborted || this.#failure) continue;
         isHandling = true;
         try {
@@ -100,12 +105,12 @@ export class Member {
   async #handle(response: api.ConsumeResponse): Promise<api.ConsumeRequest> {
     const { id, kind, stream, partition, records, gapFirst, gapNext } = response;
     const starts = [];
-    if (kind === api.ConsumeResponse_Kind.RECORDS && records.length) {
+    if (kind === RECORDS && records.length) {
       await this.options.handler({ stream, partition, records });
-    } else if (kind === api.ConsumeResponse_Kind.ASSIGNED) {
+    } else if (kind === ASSIGNED) {
       const offset = await this.options.startAt?.(stream, partition);
       if (offset !== undefined) starts.push({ stream, partition, offset: BigInt(offset) });
-    } else if (kind === api.ConsumeResponse_Kind.GAP) {
+    } else if (kind === GAP) {
       const range = `offsets ${gapFirst} to ${gapNext - 1n} of ${stream}/${partition}`;
       this.transport.log(`${this.#what}: ${range} were removed before they were read`);
     }

@@ -7,7 +7,7 @@
 import { randomBytes } from "node:crypto";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { compressionAlgorithms } from "@grpc/grpc-js";
-import { type Call, SILENCE_SECONDS } from "./call.js";
+import { type Call, Patience } from "./call.js";
 import { fromRefusal, hasReason, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
 import { Retries } from "./retries.js";
@@ -160,7 +160,7 @@ export class Producer {
     const retries = new Retries(`producer of ${this.stream}`, this.transport.log);
     const expiry = setInterval(() => this.#expire(), Math.min(1000, this.#timeoutMs / 10));
     const signal = this.#closed.signal;
-    let silentCalls = 0;
+    const patience = new Patience();
     while (this.#unsettled) {
       try {
         const channel = { "grpc.default_compression_algorithm": this.#compression };
@@ -168,18 +168,15 @@ export class Producer {
         const headers = { "liftbridge-delays": "1" };
         const call = await this.transport.open(api.APIService.publishBatches, { signal, headers, channel });
         call.expectsResponse = () => this.#unanswered.length > 0;
-        // If one server after another is silent, the link may be too slow to carry a request in that time.
-        call.silenceSeconds = SILENCE_SECONDS * Math.min(Math.max(silentCalls, 1), 4);
+        patience.apply(call);
         this.#resendOn(call);
         for await (const response of call) {
           retries.reset();
-          silentCalls = 0;
-          call.silenceSeconds = SILENCE_SECONDS;
+          patience.reset();
           if (!response.delay) this.#receive(response);
         }
         throw new LiftbridgeError("UNAVAILABLE", "the server has ended the call");
       } catch (error) {
-        if (this.#call?.wasSilent) silentCalls++;
         this.#call = undefined;
         if (hasReason(error, "MESSAGE_TOO_LARGE")) this.#shrinkLargest(error as LiftbridgeError);
         else if (this.#unsettled) await retries.wait(error, signal).catch((final) => this.#failAll(final));

@@ -1,4 +1,5 @@
 // A subscription to one partition, which continues after its last record whenever its call breaks.
+import { Patience } from "./call.js";
 import { hasReason, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
 import { Retries } from "./retries.js";
@@ -6,6 +7,7 @@ import type { Transport } from "./transport.js";
 import { type Bytes, toHeaders } from "./values.js";
 
 const REQUEST_HEADERS = { "liftbridge-heartbeat": "2000", "liftbridge-gaps": "1" };
+const HEARTBEAT_OFFSET = -1n;
 const MAX_BATCH_BYTES = 256 << 10; // grpc-js buffers 16 responses for a reader that has stopped
 
 export interface SubscribeOptions {
@@ -47,15 +49,18 @@ export async function* read(
 ): AsyncGenerator<api.Record, void> {
   const what = `subscription to ${request.stream}/${request.partition}`;
   const retries = new Retries(what, transport.log);
+  const patience = new Patience();
   while (!signal.aborted) {
     let hasDelivered = false;
     try {
       const call = await transport.open(api.APIService.subscribeBatches, { signal, headers: REQUEST_HEADERS });
       call.maxArrived = 4;
+      patience.apply(call);
       void call.write({ ...request });
       call.end();
       for await (const { records, offset } of call) {
         retries.reset();
+        if (records.length || offset === HEARTBEAT_OFFSET) patience.reset(); // the confirmation crosses any link
         // With this state, the next call fails instead of continuing in a log that has lost what was read.
         request.readerState = call.headers?.get("liftbridge-reader-state").at(0)?.toString() ?? request.readerState;
         if (offset > 0n) transport.log(`${what}: records before offset ${offset} were removed before they were read`);
