@@ -8,7 +8,7 @@ import java.util.concurrent.ThreadLocalRandom;
 final class Backoff {
   private static final long MIN_DELAY_MS = 100;
   private static final long MAX_DELAY_MS = 2_000;
-  private static final int MAX_REFUSED_TOKENS = 10; // in a row, which takes about ten seconds
+  private static final int MAX_REFUSED_TOKENS = 10; // which takes about ten seconds
 
   private final String owner;
   private final Set<Reason> alsoRetried;
@@ -29,8 +29,8 @@ final class Backoff {
 
   /** Schedules the next attempt, and returns false if the error has to be reported instead. */
   boolean retry(LiftbridgeException error) {
-    refusedTokens = error.is(Reason.UNAUTHENTICATED) ? refusedTokens + 1 : 0;
-    if (refusedTokens >= MAX_REFUSED_TOKENS
+    // Other errors do not restart the count, because one of the addresses may be down.
+    if ((error.is(Reason.UNAUTHENTICATED) && ++refusedTokens >= MAX_REFUSED_TOKENS)
         || (error.errorClass() == ErrorClass.PERMANENT
             && alsoRetried.stream().noneMatch(error::is))) {
       return false;

@@ -2,6 +2,7 @@ package liftbridge;
 
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
+import io.grpc.ClientStreamTracer;
 import io.grpc.ConnectivityState;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
@@ -33,6 +34,7 @@ final class Call<Q, R> {
   private volatile Metadata headers = new Metadata();
   private volatile long heardAt = openedAt;
   private volatile boolean answered;
+  private volatile boolean succeeded;
   private boolean silent;
 
   Call(Servers servers, MethodDescriptor<Q, R> method, Signal signal) {
@@ -49,7 +51,7 @@ final class Call<Q, R> {
       Signal signal) {
     this.servers = servers;
     turn = servers.turn();
-    call = servers.newCall(turn, method, options);
+    call = servers.newCall(turn, method, options.withStreamTracerFactory(new Progress()));
     call.start(
         new ClientCall.Listener<>() {
           @Override
@@ -72,6 +74,7 @@ final class Call<Q, R> {
 
           @Override
           public void onClose(Status status, Metadata trailers) {
+            succeeded = status.isOk();
             Status cause =
                 status.isOk()
                     ? Status.UNAVAILABLE.withDescription("the server has ended the call")
@@ -82,6 +85,20 @@ final class Call<Q, R> {
         },
         metadata);
     call.request(readAhead);
+  }
+
+  /** Counts each piece of a response, because a whole one can take long on a narrow link. */
+  private final class Progress extends ClientStreamTracer.Factory {
+    @Override
+    public ClientStreamTracer newClientStreamTracer(
+        ClientStreamTracer.StreamInfo info, Metadata sent) {
+      return new ClientStreamTracer() {
+        @Override
+        public void inboundWireSize(long bytes) {
+          resetSilence();
+        }
+      };
+    }
   }
 
   static Metadata.Key<String> key(String name) {
@@ -162,14 +179,17 @@ final class Call<Q, R> {
     }
   }
 
-  /** Closes the sending side, and waits for the end of the call, for a limited time. */
-  void finish(Signal signal, long limitMs) throws InterruptedException {
+  /**
+   * Closes the sending side, waits for a limited time, and returns whether the call ended with OK.
+   */
+  boolean finish(Signal signal, long limitMs) throws InterruptedException {
     closeSending();
     for (long began = Signal.now(); end() == null; ) {
       signal.await();
       heardAt = began; // responses do not extend the limit
       watch(limitMs);
     }
+    return succeeded;
   }
 
   void cancel() {

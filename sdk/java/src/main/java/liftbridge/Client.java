@@ -110,8 +110,7 @@ public final class Client implements AutoCloseable {
                           Grpc.newChannelBuilder(address, credentials)
                               .keepAliveTime(10, TimeUnit.SECONDS) // the least that gRPC allows
                               .keepAliveTimeout(3, TimeUnit.SECONDS)
-                              .maxInboundMessageSize(
-                                  Integer.MAX_VALUE) // the server limits what it stores
+                              .maxInboundMessageSize(Integer.MAX_VALUE) // the server has the limit
                               .disableRetry()
                               .build())
                   .toList()));
@@ -237,6 +236,7 @@ public final class Client implements AutoCloseable {
 
   /**
    * Closes the readers, then the producers, which their handlers may use, and then the connections.
+   * It waits for that, unless a handler calls it or the caller is interrupted.
    */
   @Override
   public void close() {
@@ -245,8 +245,25 @@ public final class Client implements AutoCloseable {
       closed = true;
       open = List.copyOf(tasks);
     }
-    open.stream().filter(task -> !(task instanceof Producer)).forEach(Task::close);
-    open.forEach(Task::close);
-    servers.close();
+    List<Task> readers = open.stream().filter(task -> !(task instanceof Producer)).toList();
+    readers.forEach(Task::stop);
+    // Another thread keeps the connections open for the last commits if this one cannot wait.
+    var closer =
+        new Thread(
+            () -> {
+              readers.forEach(Task::close);
+              open.forEach(Task::close);
+              servers.close();
+            },
+            "liftbridge close");
+    closer.setDaemon(false);
+    closer.start();
+    if (open.stream().noneMatch(Task::inOwnThread)) {
+      try {
+        closer.join();
+      } catch (InterruptedException interrupted) {
+        Thread.currentThread().interrupt();
+      }
+    }
   }
 }

@@ -81,9 +81,9 @@ public final class Member extends Task {
 
   @Override
   void run() throws Exception {
-    var backoff =
-        new Backoff(
-            name, Reason.ABORTED); // the last commit came too late, so the member joins again
+    // ABORTED means that a commit came too late. Nobody else knows the random id, so the member can
+    // only be replaced by a call that it has given up, and that a stalled server reads late.
+    var backoff = new Backoff(name, Reason.ABORTED, Reason.MEMBER_REPLACED);
     while (!stopping) {
       if (!backoff.due()) {
         signal.await();
@@ -95,7 +95,9 @@ public final class Member extends Task {
         read(call);
       } finally {
         Thread.interrupted(); // a handler that has set the flag must not prevent leaving
-        call.finish(signal, Call.SILENCE_MS); // the server stores the commits, and leaves the group
+        if (!call.finish(signal, Call.SILENCE_MS) && stopping) {
+          Client.LOG.log(Level.WARNING, name + " may not have stored its last commits", call.end());
+        }
       }
       if (call.answered()) {
         backoff.reset();

@@ -1,5 +1,6 @@
 package liftbridge;
 
+import com.google.protobuf.CodedOutputStream;
 import io.grpc.CallOptions;
 import io.grpc.Metadata;
 import java.security.SecureRandom;
@@ -30,20 +31,13 @@ import liftbridge.proto.PublishRequest.Partitioning;
 public final class Producer extends Task {
   private static final int MAX_BATCH_BYTES = 512 << 10;
   private static final int MAX_BATCH_MESSAGES = 10_000;
-  private static final int MAX_SMALL_BATCHES =
-      4; // with more requests in flight, only full batches are sent
+  private static final int MAX_SMALL_BATCHES = 4; // with more in flight, only full ones are sent
   private static final int MAX_UNACKED = 60_000; // a server stops reading at 65,536 messages
-  private static final int MESSAGE_OVERHEAD =
-      200; // bytes of heap, so that the buffer also bounds empty messages
-  private static final long MAX_SILENCE_MS =
-      40_000; // a server answers or ends the call within 30 s
+  private static final int MESSAGE_OVERHEAD = 200; // bytes of heap, even for an empty message
+  private static final long MAX_SILENCE_MS = 40_000; // a server answers within 30 s
 
   private record Pending(
-      BatchMessage message, long number, long deadline, CompletableFuture<Ack> result) {
-    int size() {
-      return message.getSerializedSize();
-    }
-  }
+      BatchMessage message, int size, long number, long deadline, CompletableFuture<Ack> result) {}
 
   /** Messages with consecutive numbers. */
   private record Batch(List<Pending> messages, long firstSentAt) {
@@ -82,6 +76,7 @@ public final class Producer extends Task {
   private Call<PublishBatchRequest, PublishBatchResponse> call;
   private long sentUpTo; // the number of the last batch that was sent in this call
   private int owed; // responses in this call, also to batches that have timed out
+  private long largestSent; // the size of the largest batch in this call
   private long batchBytes = MAX_BATCH_BYTES;
   private long silenceMs = Call.SILENCE_MS;
   private long releasedBytes;
@@ -162,7 +157,9 @@ public final class Producer extends Task {
             .setValue(message.value())
             .putAllHeaders(message.headers())
             .build();
-    long cost = (long) encoded.getSerializedSize() + MESSAGE_OVERHEAD;
+    int size =
+        CodedOutputStream.computeMessageSize(PublishBatchRequest.MESSAGES_FIELD_NUMBER, encoded);
+    long cost = (long) size + MESSAGE_OVERHEAD;
     var result = new CompletableFuture<Ack>();
     synchronized (lock) {
       // The producer's own thread cannot wait, because only it makes room.
@@ -176,8 +173,8 @@ public final class Producer extends Task {
       if (stopping || ended) {
         throw new IllegalStateException("the producer is closed");
       }
-      queue.add(new Pending(encoded, nextNumber++, Signal.now() + timeoutMs, result));
-      queuedBytes += encoded.getSerializedSize();
+      queue.add(new Pending(encoded, size, nextNumber++, Signal.now() + timeoutMs, result));
+      queuedBytes += size;
       usedBytes += cost;
     }
     signal.raise();
@@ -204,8 +201,7 @@ public final class Producer extends Task {
           receive();
         }
         expire();
-        boolean closing =
-            stopping; // read first, so that no message can be accepted after the check below
+        boolean closing = stopping; // read first, so that no message is accepted after the check
         if (publishProgress()) {
           transmit();
         } else if (closing) {
@@ -250,9 +246,7 @@ public final class Producer extends Task {
         return;
       }
       var metadata = new Metadata();
-      metadata.put(
-          Call.key("liftbridge-delays"),
-          "1"); // a throttled call then gets notices, and is not silent
+      metadata.put(Call.key("liftbridge-delays"), "1"); // so that a throttled call is not silent
       call =
           new Call<>(
               client.servers,
@@ -263,6 +257,7 @@ public final class Producer extends Task {
               signal);
       sentUpTo = -1;
       owed = 0;
+      largestSent = 0;
     }
     while (call.ready()) {
       var resent = unanswered.higherEntry(sentUpTo);
@@ -285,6 +280,7 @@ public final class Producer extends Task {
       batch.messages.forEach(pending -> request.addMessages(pending.message));
       call.send(request.build());
       owed++;
+      largestSent = Math.max(largestSent, batch.size());
     }
   }
 
@@ -329,8 +325,7 @@ public final class Producer extends Task {
       return;
     }
     if (call.silent()) {
-      silenceMs =
-          Math.min(2 * silenceMs, MAX_SILENCE_MS); // on a narrow link, one request can take longer
+      silenceMs = Math.min(2 * silenceMs, MAX_SILENCE_MS); // the link may be narrow
     }
     call = null;
     lastError = end;
@@ -369,8 +364,8 @@ public final class Producer extends Task {
   /** The server does not say which request was too large, but the largest one certainly is. */
   private void shrinkLargest(LiftbridgeException error) {
     var largest = unanswered.values().stream().max(Comparator.comparingLong(Batch::size));
-    if (largest.isEmpty()) {
-      return;
+    if (largest.isEmpty() || largest.get().size() < largestSent) {
+      return; // it has timed out meanwhile
     }
     Batch batch = unanswered.remove(largest.get().number());
     int count = batch.messages.size();

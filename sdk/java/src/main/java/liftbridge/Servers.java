@@ -35,8 +35,7 @@ final class Servers extends Channel {
   void leave(long failed) {
     if (turn.compareAndSet(failed, failed + 1)) {
       // Open calls continue. The next one gets a new connection, which a balancer can give to
-      // another server, and
-      // does not wait for gRPC's own backoff of up to two minutes.
+      // another server, and does not wait for gRPC's own backoff of up to two minutes.
       channel(failed).enterIdle();
     }
   }

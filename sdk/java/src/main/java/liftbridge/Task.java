@@ -2,6 +2,7 @@ package liftbridge;
 
 import java.lang.System.Logger.Level;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
 
 /** Something that runs in a daemon thread of its own, until it is closed or fails. */
 public abstract sealed class Task implements AutoCloseable
@@ -56,17 +57,23 @@ public abstract sealed class Task implements AutoCloseable
     return done.copy();
   }
 
+  final void stop() {
+    stopping = true;
+    signal.raise();
+  }
+
   /**
    * Finishes the work that has begun, and ends the task. It waits for that, unless a handler of
    * this task calls it or the caller is interrupted. Only {@link #done} reports failures.
    */
   @Override
   public final void close() {
-    stopping = true;
-    signal.raise();
+    stop();
     if (!inOwnThread()) {
       try {
-        thread.join();
+        done.get(); // the thread may still run an action of done() that waits for us
+      } catch (ExecutionException reported) {
+        // The failure is logged, and done() has it.
       } catch (InterruptedException interrupted) {
         Thread.currentThread().interrupt();
       }

@@ -157,6 +157,45 @@ class ProtocolTest {
     assertSame(temporary, failureOf(member.done()));
   }
 
+  @Test
+  void memberThatItsOwnAbandonedCallReplacesJoinsAgain() throws Exception {
+    client.member("billing", "orders").start(messages -> {});
+    var replaced = server.accept(APIGrpc.getConsumeMethod());
+    var open = replaced.take();
+    replaced.fail(Status.ABORTED, Reason.MEMBER_REPLACED);
+    assertEquals(open, server.accept(APIGrpc.getConsumeMethod()).take());
+  }
+
+  @Test
+  void handlerThatClosesTheClientIsCommitted() throws Exception {
+    var member = client.member("billing", "orders").start(messages -> client.close());
+    var call = server.accept(APIGrpc.getConsumeMethod());
+    call.take();
+    call.send(ConsumeResponse.newBuilder().setId(1).addRecords(Record.newBuilder()).build());
+    assertEquals(1, call.take().getCommit());
+    assertNull(call.take());
+    call.end();
+    member.done().get();
+  }
+
+  @Test
+  void closeDoesNotWaitForAnActionOfDone() throws Exception {
+    var member = client.member("billing", "orders").start(messages -> {});
+    var acting = new CompletableFuture<Void>();
+    var closed = new CompletableFuture<Void>();
+    member
+        .done()
+        .whenComplete(
+            (nothing, error) -> {
+              acting.complete(null);
+              closed.join(); // as System.exit waits for a shutdown hook
+            });
+    server.accept(APIGrpc.getConsumeMethod()).fail(Status.NOT_FOUND, Reason.STREAM_DELETED);
+    acting.get();
+    client.close();
+    closed.complete(null);
+  }
+
   private static WorkRequest until(
       Peer<WorkRequest, WorkResponse> call, Predicate<WorkRequest> wanted)
       throws InterruptedException {

@@ -43,6 +43,15 @@ class RulesTest {
     assertFalse(backoff.retry(new LiftbridgeException(Reason.STREAM_DELETED, "gone", null)));
   }
 
+  @Test
+  void refusedTokenIsReportedAlthoughOneAddressIsDown() {
+    var backoff = new Backoff("test");
+    var refused = new LiftbridgeException(Reason.UNAUTHENTICATED, "wrong", null);
+    var down = new LiftbridgeException(Reason.UNAVAILABLE, "connection refused", null);
+    assertFalse(
+        IntStream.range(0, 100).allMatch(attempt -> backoff.retry(refused) && backoff.retry(down)));
+  }
+
   @ParameterizedTest
   @CsvSource({
     "10, 100000, 10000, 100, 235", // the example of the worker protocol
