@@ -19,8 +19,9 @@ import (
 
 const (
 	minDelay, maxDelay = 50 * time.Millisecond, time.Second
-	// tokenPatience is how long UNAUTHENTICATED is retried, because the next token may be valid.
-	tokenPatience = 10 * time.Second
+	// maxRefusals is how often UNAUTHENTICATED is retried, because the next token may be valid. That takes about 10 s.
+	// A count, unlike a deadline, is not used up by an outage.
+	maxRefusals = 16
 	// maxSilence allows for a member's heartbeats, which come every 5 s, and leaves time to continue within 15 s.
 	maxSilence = 9 * time.Second
 )
@@ -38,8 +39,8 @@ func (t *turns) next() uint32 { return firstTurn + t.taken.Add(1) }
 
 // retries is the state of consecutive failures.
 type retries struct {
-	delay        time.Duration
-	refusedSince time.Time
+	delay    time.Duration
+	refusals int
 }
 
 func (r *retries) allow(err error) bool {
@@ -47,10 +48,8 @@ func (r *retries) allow(err error) bool {
 	if failure == nil || failure.Reason != ReasonUnauthenticated {
 		return failure != nil && failure.temporary()
 	}
-	if r.refusedSince.IsZero() {
-		r.refusedSince = time.Now()
-	}
-	return time.Since(r.refusedSince) < tokenPatience
+	r.refusals++
+	return r.refusals <= maxRefusals
 }
 
 // wait reports false if ctx has ended.
@@ -100,14 +99,14 @@ func (c *Client) persist(ctx context.Context, plan plan, attempt func(*call) err
 		err = attempt(call)
 		call.cancel(nil)
 		call.watchdog.Stop()
-		c.release(conn)
+		c.release(conn, context.Cause(call.ctx) == errSilent)
 		if final, ok := err.(finalError); ok {
 			return final.error
 		} else if err == nil || ctx.Err() != nil {
 			break
 		}
 		if call.responses.Load() > 0 {
-			retries.refusedSince = time.Time{}
+			retries.refusals = 0
 			if time.Since(began) > maxDelay {
 				retries.delay = 0
 			}
@@ -142,6 +141,7 @@ type call struct {
 	silence   time.Duration
 	silences  int // earlier attempts in a row that fell silent before they were established
 	responses atomic.Int64
+	preamble  int64 // the responses that every attempt repeats, such as a member's assignments
 }
 
 func newCall(ctx context.Context, conn *connection, silence time.Duration, silences int) *call {
@@ -151,8 +151,8 @@ func newCall(ctx context.Context, conn *connection, silence time.Duration, silen
 	return c
 }
 
-// established reports whether the server has sent more than one response, the first of which may only confirm the call.
-func (c *call) established() bool { return c.responses.Load() > 1 }
+// established reports whether more than one response has followed the preamble. The first may only confirm the call.
+func (c *call) established() bool { return c.responses.Load() > c.preamble+1 }
 
 // expect cancels the call if the server stays silent. On a narrow link, every attempt could run out of time in its
 // first large message, so the limit grows from the third attempt on.

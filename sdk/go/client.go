@@ -71,7 +71,9 @@ type Client struct {
 type connection struct {
 	*grpc.ClientConn
 	address string
-	calls   int // guarded by Client.mu
+	// Client.mu guards these.
+	calls   int
+	retired bool
 }
 
 // NewClient returns a client, which connects when it is first used.
@@ -85,7 +87,8 @@ func NewClient(config Config) (*Client, error) {
 	}
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(transport),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 3 * time.Second}),
+		// On a narrow link, a ping waits behind a batch, so its timeout is long. Calls notice silence by themselves.
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: time.Minute}),
 		grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: connectTimeout,
 			Backoff: backoff.Config{BaseDelay: minDelay, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second}}),
 		grpc.WithDisableServiceConfig(),
@@ -108,7 +111,7 @@ func NewClient(config Config) (*Client, error) {
 		if err != nil {
 			return nil, errors.Join(err, c.Close())
 		}
-		c.release(conn)
+		c.release(conn, false)
 	}
 	return c, nil
 }
@@ -116,11 +119,12 @@ func NewClient(config Config) (*Client, error) {
 // Close closes the connections. Close producers and stop consumers first, because they would fail with ErrClosed.
 func (c *Client) Close() (err error) {
 	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, conn := range c.connections {
+	connections := c.connections
+	c.connections, c.closed = nil, true
+	c.mu.Unlock()
+	for _, conn := range connections {
 		err = errors.Join(err, conn.Close())
 	}
-	c.connections, c.closed = nil, true
 	return err
 }
 
@@ -131,7 +135,7 @@ func (c *Client) acquire(address string) (*connection, error) {
 		return nil, ErrClosed
 	}
 	for _, conn := range c.connections {
-		if conn.address == address && conn.calls < callsPerConnection {
+		if conn.address == address && !conn.retired && conn.calls < callsPerConnection {
 			conn.calls++
 			return conn, nil
 		}
@@ -140,15 +144,21 @@ func (c *Client) acquire(address string) (*connection, error) {
 	if err != nil {
 		return nil, fmt.Errorf("liftbridge: %w", err)
 	}
-	conn := &connection{opened, address, 1}
+	conn := &connection{ClientConn: opened, address: address, calls: 1}
 	c.connections = append(c.connections, conn)
 	return conn, nil
 }
 
-func (c *Client) release(conn *connection) {
+// release ends a call. If that has fallen silent, the connection gets no new calls and closes after its last one,
+// because only a new connection lets a TCP balancer choose another server.
+func (c *Client) release(conn *connection, silent bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	conn.calls--
+	if conn.retired = conn.retired || silent; conn.retired && conn.calls == 0 {
+		c.connections = slices.DeleteFunc(c.connections, func(other *connection) bool { return other == conn })
+		go conn.Close() // it can wait for a write to the silent server
+	}
 }
 
 func (c *Client) address(turn uint32) string { return c.addresses[turn%uint32(len(c.addresses))] }
@@ -180,8 +190,9 @@ func (s stubs) use(call func(*connection) error) error {
 	if err != nil {
 		return err
 	}
-	defer s.release(conn)
+	began := time.Now()
 	err = call(conn)
+	s.release(conn, status.Code(err) == codes.DeadlineExceeded && time.Since(began) >= maxSilence)
 	if failure := asError(err); failure != nil && failure.Class == ClassReconnect {
 		s.current.CompareAndSwap(turn, turn+1)
 	}
@@ -199,7 +210,14 @@ func (s stubs) Invoke(ctx context.Context, method string, request, response any,
 func (s stubs) NewStream(ctx context.Context, description *grpc.StreamDesc, method string,
 	options ...grpc.CallOption) (stream grpc.ClientStream, err error) {
 	err = s.use(func(conn *connection) error {
-		stream, err = conn.NewStream(ctx, description, method, options...)
+		s.mu.Lock()
+		conn.calls++ // the stream outlives this function
+		s.mu.Unlock()
+		release := sync.OnceFunc(func() { s.release(conn, false) })
+		finish := grpc.OnFinish(func(error) { release() })
+		if stream, err = conn.NewStream(ctx, description, method, append(slices.Clip(options), finish)...); err != nil {
+			release()
+		}
 		return callError(err, nil)
 	})
 	return stream, err
@@ -262,7 +280,7 @@ func (c *Client) leadersOf(ctx context.Context, address, stream string) map[int3
 	if err != nil {
 		return nil
 	}
-	defer c.release(conn)
+	defer c.release(conn, false)
 	known, _ := pb.NewAPIClient(conn).FetchMetadata(ctx, &pb.FetchMetadataRequest{Streams: []string{stream}})
 	brokers, addresses := map[string]string{}, map[int32]string{}
 	for _, broker := range known.GetBrokers() {

@@ -30,6 +30,8 @@ type script struct {
 	pb.UnimplementedAPIServer
 	pb.UnimplementedQueueServer
 	calls     atomic.Int32
+	dials     atomic.Int32
+	down      atomic.Bool // connecting fails
 	publish   func(int32, pb.API_PublishBatchesServer) error
 	subscribe func(int32, *pb.SubscribeRequest, pb.API_SubscribeBatchesServer) error
 	consume   func(int32, pb.API_ConsumeServer) error
@@ -57,7 +59,12 @@ func (s *script) run(t *testing.T, test func(*testing.T, *Client)) {
 		pb.RegisterQueueServer(server, s)
 		go server.Serve(listener)
 		defer server.Stop()
-		dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) })
+		dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			if s.dials.Add(1); s.down.Load() {
+				return nil, errors.New("the server is down")
+			}
+			return listener.DialContext(ctx)
+		})
 		client := must(NewClient(Config{Addresses: []string{"passthrough:///memory"}, DialOptions: []grpc.DialOption{dial},
 			Logger: slog.New(slog.DiscardHandler)}))
 		defer client.Close()
@@ -355,4 +362,125 @@ func TestProduceDoesNotAllocateForEachMessage(t *testing.T) {
 	key, value := []byte("key"), make([]byte, 256)
 	produce := func() { must(0, p.Produce(t.Context(), Message{key, value, Headers{{"name", key}}}, nil)) }
 	equal(t, testing.AllocsPerRun(10_000, produce), "0")
+}
+
+func TestSilentConnectionIsReplacedAndKeepsItsOtherCalls(t *testing.T) {
+	s := &script{
+		consume: func(_ int32, call pb.API_ConsumeServer) error { _, err := call.Recv(); return err },
+		subscribe: func(_ int32, _ *pb.SubscribeRequest, call pb.API_SubscribeBatchesServer) error {
+			return hang(call)
+		}}
+	s.run(t, func(t *testing.T, client *Client) {
+		other := must(client.API().Consume(t.Context()))
+		ctx, cancel := context.WithTimeout(t.Context(), maxSilence+time.Second)
+		defer cancel()
+		must(0, client.Subscribe(ctx, Subscription{Stream: "s"}, nil))
+		equal(t, []int{int(s.dials.Load()), len(client.connections)}, "[2 2]")
+		must(0, other.Send(&pb.ConsumeRequest{}))
+		_, err := other.Recv()
+		equal(t, []any{err, len(client.connections)}, "[EOF 1]")
+	})
+}
+
+func TestOutageDoesNotUseUpTheRetriesOfAToken(t *testing.T) {
+	s := &script{subscribe: func(number int32, _ *pb.SubscribeRequest, call pb.API_SubscribeBatchesServer) error {
+		if number == 1 || number == 40 {
+			return refuse(call, codes.Unauthenticated, ReasonUnauthenticated)
+		} else if number < 40 {
+			return refuse(call, codes.Unavailable, ReasonUnavailable)
+		}
+		return refuse(call, codes.NotFound, ReasonStreamNotFound)
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		equal(t, asError(client.Subscribe(t.Context(), Subscription{Stream: "s"}, nil)).Reason, "STREAM_NOT_FOUND")
+	})
+}
+
+func TestMessageLateInAnOutageHasItsOwnDeliveryTimeout(t *testing.T) {
+	s := &script{publish: func(_ int32, call pb.API_PublishBatchesServer) error { return answer(call, 0, accept) }}
+	s.down.Store(true)
+	s.run(t, func(t *testing.T, client *Client) {
+		var got results
+		producer := must(client.NewProducer(ProducerConfig{Stream: "s"}))
+		for range 2 {
+			must(0, producer.Produce(t.Context(), Message{}, got.add))
+			time.Sleep(100 * time.Second)
+		}
+		s.down.Store(false)
+		must(0, producer.Close(t.Context()))
+		equal(t, got, "[OUTCOME_UNKNOWN 1]")
+	})
+}
+
+func TestFailureSaysWhetherTheMessageMayBeStored(t *testing.T) {
+	s := &script{publish: func(number int32, call pb.API_PublishBatchesServer) error {
+		request := must(call.Recv())
+		if number == 1 {
+			return refuse(call, codes.Unavailable, ReasonUnavailable)
+		}
+		for range 2 {
+			call.Send(&pb.PublishBatchResponse{CorrelationId: request.CorrelationId, Error: &pb.PublishAsyncError{ReasonCode: "READONLY"}})
+			request = must(call.Recv())
+		}
+		return refuse(call, codes.PermissionDenied, ReasonPermissionDenied)
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		var got []any
+		producer := must(client.NewProducer(ProducerConfig{Stream: "s"}))
+		for range 3 {
+			must(0, producer.Produce(t.Context(), Message{}, func(_ Ack, err error) {
+				got = append(got, asError(err).Reason, errors.Is(err, ReasonOutcomeUnknown))
+			}))
+			must(0, producer.Flush(t.Context()))
+		}
+		must(0, producer.Close(t.Context()))
+		equal(t, got, "[READONLY true READONLY false PERMISSION_DENIED true]")
+	})
+}
+
+func TestStoppingWorkerReleasesLateJobsAndReportsAPanic(t *testing.T) {
+	events := make(chan string, 10)
+	s := &script{work: func(_ int32, call pb.Queue_WorkServer) error {
+		for request, err := call.Recv(); err == nil; request, err = call.Recv() {
+			response := &pb.WorkResponse{Received: request.Sequence, Confirmed: request.Sequence}
+			if request.Open != nil {
+				response.Opened, response.Jobs = &pb.Opened{ReserveMs: 4000}, []*pb.Job{{Offset: 1}}
+			} else if request.CreditGiven != nil && request.GetCredit() == 0 {
+				response.Jobs = []*pb.Job{{Offset: 2}} // it was on its way
+			}
+			for _, offset := range request.Release {
+				events <- fmt.Sprint("release ", offset)
+			}
+			for _, failure := range request.Retry {
+				events <- failure.Reason
+			}
+			call.Send(response)
+		}
+		return nil
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		ctx, stop := context.WithCancel(t.Context())
+		must(0, client.Work(ctx, Worker{Stream: "s", Group: "g"}, func(Job) error { stop(); time.Sleep(time.Minute); panic("bug") }))
+		equal(t, []string{<-events, <-events}, "[release 2 panic: bug]")
+	})
+}
+
+func TestMemberGetsARecordThatTakesLongToArrive(t *testing.T) {
+	s := &script{consume: func(_ int32, call pb.API_ConsumeServer) error {
+		for id := range uint64(3) {
+			call.Send(&pb.ConsumeResponse{Id: id + 1, Kind: pb.ConsumeResponse_ASSIGNED})
+		}
+		select {
+		case <-time.After(maxSilence + time.Second):
+			call.Send(&pb.ConsumeResponse{Id: 4, Records: []*pb.Record{{}}})
+		case <-call.Context().Done():
+		}
+		return hang(call)
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		arrived := errors.New("arrived")
+		equal(t, client.Consume(ctx, Member{Group: "g", Streams: []string{"s"}}, func(Batch) error { return arrived }), "arrived")
+	})
 }

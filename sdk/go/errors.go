@@ -3,12 +3,11 @@ package liftbridge
 import (
 	"cmp"
 	"errors"
+	"fmt"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-
-	"liftbridge.invalid/sdk/pb"
 )
 
 // ErrClosed is returned when a producer or its client has been closed.
@@ -35,12 +34,19 @@ type Error struct {
 	Class   Class
 	Message string // for people; it changes between releases
 	code    codes.Code
+	// maybeStored is set if a message has failed that an earlier or unanswered attempt may have stored.
+	maybeStored bool
 }
 
 func (e *Error) Error() string { return "liftbridge: " + string(e.Reason) + ": " + e.Message }
 
 // Unwrap returns the reason.
 func (e *Error) Unwrap() error { return e.Reason }
+
+// Is matches ReasonOutcomeUnknown for every failed message that may be stored, whatever its reason.
+func (e *Error) Is(target error) bool {
+	return target == ReasonOutcomeUnknown && (e.maybeStored || e.Reason == ReasonProducerForgotten)
+}
 
 // GRPCStatus lets status.Code find the code of a failed call.
 func (e *Error) GRPCStatus() *status.Status {
@@ -51,6 +57,20 @@ func (e *Error) temporary() bool { return e.Class != ClassPermanent }
 
 func newError(reason Reason, message string) *Error {
 	return &Error{Reason: reason, Class: cmp.Or(classes[reason], ClassPermanent), Message: message}
+}
+
+// inDoubt returns a copy of err which says that the message may be stored.
+func inDoubt(err error) error {
+	failure := asError(err)
+	if failure == nil {
+		return fmt.Errorf("%w (%w)", err, ReasonOutcomeUnknown)
+	} else if errors.Is(err, ReasonOutcomeUnknown) {
+		return err
+	}
+	doubted := *failure
+	doubted.Message += "; the message may be stored"
+	doubted.maybeStored = true
+	return &doubted
 }
 
 func asError(err error) (failure *Error) {
@@ -83,8 +103,4 @@ func callError(err error, trailer metadata.MD) error {
 		failure.Class = ClassReconnect
 	}
 	return failure
-}
-
-func refusalError(refusal *pb.PublishAsyncError) *Error {
-	return newError(cmp.Or(Reason(refusal.GetReasonCode()), ReasonBadRequest), refusal.GetMessage())
 }

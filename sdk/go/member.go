@@ -3,6 +3,7 @@ package liftbridge
 import (
 	"context"
 	"crypto/rand"
+	"strings"
 	"time"
 
 	"liftbridge.invalid/sdk/pb"
@@ -11,17 +12,14 @@ import (
 // commitInterval is how long a commit may wait, so that it also covers the responses that have already arrived.
 const commitInterval = 5 * time.Millisecond
 
-// A Member describes a member of a consumer group. Group and Streams are required.
+// A Member describes a member of a consumer group. Group and Streams are required. A new group begins at the oldest
+// message.
 type Member struct {
 	Group   string
 	Streams []string
-	// NewOnly lets a new group begin after the newest message instead of at the oldest.
-	NewOnly bool
 	// Timeout limits one call of the handler. The group also waits this long for a member that was killed. The default
 	// is a minute.
 	Timeout time.Duration
-	// MaxUncommitted limits the records that the member holds. By default, the server sends a few seconds of work.
-	MaxUncommitted int
 	// StartAt returns the first offset to read in an assigned partition, instead of the group's position. A program that
 	// stores offsets together with its results uses this to handle each message exactly once.
 	StartAt func(stream string, partition int32) (int64, error)
@@ -36,15 +34,10 @@ type Member struct {
 // the same and returns that error.
 func (c *Client) Consume(ctx context.Context, m Member, handle func(Batch) error) error {
 	open := &pb.ConsumeOpen{GroupId: m.Group, ConsumerId: rand.Text(), Streams: m.Streams,
-		TimeoutMs: uint32(m.Timeout.Milliseconds()), MaxUncommitted: uint32(m.MaxUncommitted)}
-	if m.NewOnly {
-		open.Start = &pb.GroupStart{Position: pb.StartPosition_NEW_ONLY}
-	}
+		TimeoutMs: uint32(m.Timeout.Milliseconds())}
 	// The id is random, so only an abandoned call of this member can have replaced it.
-	plan := plan{name: "member of " + m.Group, turns: &memberTurns, alsoRetry: []Reason{ReasonAborted, ReasonMemberReplaced}}
-	if len(m.Streams) > 0 {
-		plan.stream = m.Streams[0]
-	}
+	plan := plan{name: "member of " + m.Group, stream: strings.Join(m.Streams, ","), turns: &memberTurns,
+		alsoRetry: []Reason{ReasonAborted, ReasonMemberReplaced}}
 	return c.persist(ctx, plan, func(call *call) error {
 		if err := call.open(pb.API_Consume_FullMethodName, responseCompression(m.Compress)); err != nil {
 			return err
@@ -114,6 +107,9 @@ func (s *membership) run(ctx context.Context) error {
 
 func (s *membership) process(d *delivery) error {
 	var starts []*pb.PartitionStart
+	if d.kind == pb.ConsumeResponse_ASSIGNED {
+		s.call.preamble++
+	}
 	switch {
 	case len(d.Records) > 0:
 		if err := s.handle(d.Batch); err != nil {

@@ -88,6 +88,7 @@ type request struct {
 	created   time.Time
 	firstSent time.Time
 	sentIn    *call
+	resent    bool
 	// One of these settles the request.
 	response *pb.PublishBatchResponse
 	err      error
@@ -99,6 +100,15 @@ func (r *request) seal() {
 	if r.open != nil {
 		r.sealed, r.open = mem.NewBuffer(r.open, requestBuffers), nil
 	}
+}
+
+func (r *request) refusal(refusal *pb.PublishAsyncError) error {
+	err := newError(cmp.Or(Reason(refusal.GetReasonCode()), ReasonBadRequest), refusal.GetMessage())
+	// The server checks these before it looks for a duplicate.
+	if r.resent && (err.Reason == ReasonReadonly || err.Reason == ReasonPermissionDenied) {
+		return inDoubt(err)
+	}
+	return err
 }
 
 // NewProducer starts a producer, which must be closed.
@@ -212,7 +222,10 @@ func (p *Producer) Close(ctx context.Context) error {
 	p.closed = true
 	p.mu.Unlock()
 	err := p.Flush(ctx)
-	p.failAll(newError(ReasonOutcomeUnknown, "the producer was closed before the answer; the message may be stored"))
+	p.mu.Lock()
+	unanswered := p.unanswered("before the producer was closed")
+	p.mu.Unlock()
+	p.failAll(unanswered)
 	p.stop()
 	p.running.Wait()
 	return err
@@ -222,7 +235,11 @@ func (p *Producer) failAll(err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, r := range p.queue {
-		p.settle(r, nil, err)
+		if r.firstSent.IsZero() {
+			p.settle(r, nil, err)
+		} else {
+			p.settle(r, nil, inDoubt(err))
+		}
 	}
 	signal(p.reportable)
 }
@@ -247,7 +264,7 @@ func (p *Producer) report() {
 			r := p.queue[0]
 			left := p.config.DeliveryTimeout - time.Since(r.created)
 			if left <= 0 {
-				p.settle(r, nil, p.timeoutError())
+				p.settle(r, nil, p.unanswered("within "+p.config.DeliveryTimeout.String()))
 			}
 			if r.settled() {
 				p.queue[0], p.queue = nil, p.queue[1:]
@@ -271,8 +288,8 @@ func (p *Producer) report() {
 	}
 }
 
-func (p *Producer) timeoutError() error {
-	message := fmt.Sprintf("no answer came within %v, so it is unknown whether the message is stored", p.config.DeliveryTimeout)
+func (p *Producer) unanswered(when string) error {
+	message := "no answer came " + when + ", so it is unknown whether the message is stored"
 	if p.lastFailure != nil {
 		message += fmt.Sprintf(" (%v)", p.lastFailure)
 	}
@@ -283,13 +300,13 @@ func (p *Producer) runCallbacks(r *request) {
 	offsets, partitions := r.response.GetOffsets(), r.response.GetPartitions()
 	failure := r.err
 	if r.response.GetError() != nil {
-		failure = refusalError(r.response.Error)
+		failure = r.refusal(r.response.Error)
 	} else if failure == nil && len(offsets) != len(r.callbacks) {
 		failure = newError(ReasonOutcomeUnknown, "the response has the wrong number of offsets")
 	}
 	refused := map[int]error{}
 	for _, refusal := range r.response.GetRefusals() {
-		err := refusalError(refusal.Error)
+		err := r.refusal(refusal.Error)
 		for _, index := range refusal.Indexes {
 			refused[int(index)] = err
 		}
@@ -377,6 +394,9 @@ func (p *Producer) attempt(ctx context.Context, c *call) (err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.inFlight = 0
+	if len(p.queue) > 0 { // or else later messages would share a delivery timeout that began with the outage
+		p.queue[len(p.queue)-1].seal()
+	}
 	p.lastFailure = err
 	if p.oldestUnanswered() == nil {
 		return nil
@@ -440,6 +460,7 @@ func (p *Producer) encode(r *request) mem.BufferSlice {
 	if r.firstSent.IsZero() {
 		r.firstSent = time.Now()
 	} else {
+		r.resent = true
 		head.Age = uint32(min(max(time.Since(r.firstSent).Milliseconds(), 1), math.MaxUint32))
 	}
 	encoded, _ := proto.Marshal(head) // NewProducer has checked the only string that could be invalid

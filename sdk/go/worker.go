@@ -12,7 +12,10 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
+	"log/slog"
 	"math"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
@@ -48,13 +51,13 @@ type Job struct {
 	Delivery  int // 1 the first time
 }
 
-// Work runs the jobs of all partitions, each at least once. If handle fails, its job is retried later.
+// Work runs the jobs of all partitions, each at least once. If handle fails or panics, its job is retried later.
 //
 // When ctx ends, Work finishes the running jobs, gives the others back and returns nil. After a permanent error, it does
 // the same and returns that error.
 func (c *Client) Work(ctx context.Context, config Worker, handle func(Job) error) error {
 	config.Concurrency = max(config.Concurrency, 1)
-	w := &worker{Worker: config, id: rand.Text(), handle: handle}
+	w := &worker{Worker: config, id: rand.Text(), handle: handle, log: c.log}
 	w.startable.L = &w.mu
 	working, stop := context.WithCancel(ctx)
 	defer stop()
@@ -124,6 +127,7 @@ type worker struct {
 	Worker
 	id     string
 	handle func(Job) error
+	log    *slog.Logger
 
 	mu         sync.Mutex
 	startable  sync.Cond
@@ -207,7 +211,7 @@ func (w *worker) runJobs() {
 		job.from.flush()
 		w.mu.Unlock()
 		began := time.Now()
-		err := w.handle(job.Job)
+		err := w.run(job.Job)
 		took := max(time.Since(began), time.Microsecond)
 		w.mu.Lock()
 		if w.running--; w.duration == 0 {
@@ -217,6 +221,19 @@ func (w *worker) runJobs() {
 		job.finished, job.err = true, err
 		job.from.report(job)
 	}
+}
+
+// run turns a panic into a failure. gRPC writes in the background, so a crash could come before the job's start is sent.
+// That delivery would not count, and the job would crash one worker after another without becoming a dead letter.
+func (w *worker) run(job Job) (err error) {
+	defer func() {
+		if cause := recover(); cause != nil {
+			err = fmt.Errorf("panic: %v", cause)
+			w.log.Error("liftbridge: a job has panicked", "stream", w.Stream, "partition", job.Partition,
+				"offset", job.Offset, "error", err, "stack", string(debug.Stack()))
+		}
+	}()
+	return w.handle(job)
 }
 
 func (w *worker) startJob() *heldJob {
@@ -290,13 +307,18 @@ func (p *partition) flush() {
 	if l == nil || l.closed {
 		return
 	}
-	if wanted := p.wantedCredit(); wanted > l.credit+l.credit/8 || wanted < l.credit-l.credit/8 {
+	wanted := p.wantedCredit()
+	changed := wanted > l.credit+l.credit/8 || wanted < l.credit-l.credit/8
+	if changed {
 		l.credit = wanted
 		l.request().CreditGiven = &pb.WorkRequest_Credit{Credit: wanted}
+	}
+	if changed || wanted == 0 { // jobs can still arrive after the credit has become 0
 		kept := uint32(0)
 		p.dropReserve(func(job *heldJob) bool { // idle workers get what this one could not start soon
 			if kept++; kept > 2*wanted {
-				l.unsent.Release = append(l.unsent.Release, job.Offset)
+				request := l.request()
+				request.Release = append(request.Release, job.Offset)
 			}
 			return kept > 2*wanted
 		})
