@@ -66,7 +66,7 @@ class MemberReader(NonblockingResponseSender, Protocol):
     """
 
     @property
-    def deferred(self) -> DeferredReaders:
+    def deferred_readers(self) -> DeferredReaders:
         """The readers that wait for room in the member's window."""
 
     async def read_local(self, headers: Metadata, batches: AsyncIterator[EncodedGrpcMessages], /) -> None:
@@ -251,7 +251,7 @@ class SubscriptionHandler:
             self._frame_cache,
             self._tasks,
             self._erasures,
-            None if outlet is None else outlet.deferred,
+            None if outlet is None else outlet.deferred_readers,
         )
         is_per_key = message.startPosition == api_pb2.LATEST_PER_KEY
         values = current_values(partition, message, subscription, delivery) if is_per_key else None

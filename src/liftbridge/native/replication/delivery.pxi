@@ -5,14 +5,15 @@
 # position while they sleep, and an index of their filters finds the few that a commit concerns.
 #
 # A burst fills the window of a group member for a moment. Its unfiltered readers are then *deferred*: they sleep on,
-# and are served when the member's commit makes room. Nothing is read before then, so all checks apply as usual.
+# and are served when the member's commit makes room. Nothing is read before then, so no stale data waits.
 #
 # Invariants:
 # - A reader is served only while its task sleeps, so the two never send at the same time.
-# - Whatever is not an ordinary commit wakes the task: a gap, damage, data that is not in memory, a full outlet, the end
-#   of the range, or a change of the partition. The task checks whether the partition may be read before it sleeps.
-# - A follower whose lease has expired may have missed an erasure, and leaves the commit to the tasks
-#   (erasure_guard.py).
+# - Whatever is not an ordinary commit wakes the task: a gap, damage, data that is not in memory, a full outlet unless
+#   the reader is deferred, the end of the range, or a change of the partition. The task checks whether the partition
+#   may be read before it sleeps.
+# - A server whose lease has expired may have missed an erasure (erasure_guard.py). It leaves deferred readers to their
+#   tasks, and as a follower also the commits.
 # - A deferred reader gets only recent messages, in one response. Anything else is a backlog, for which its task makes
 #   further checks.
 # - A sleeping watcher's filter matches no message between its own offset and the shared position.
@@ -86,6 +87,10 @@ cdef class LiveReaderBase:
         """The next offset to read."""
         self.advance_to_shared()
         return self.next_offset
+
+    def end_deferral(self) -> None:
+        if self.deferred is not None:
+            self.deferred.since.pop(self, None)
 
     cpdef advance_to_shared(self):
         """Advance a sleeping watcher to the shared position."""
@@ -171,7 +176,7 @@ cdef class LiveReaderSetBase:
         if partition.is_final or partition.cut_off or log is None:
             return self.wake_all()
         cdef bint leads = partition.serves_as_leader
-        if not leads and self.now() >= self.lease.until:
+        if not (leads and only is None) and self.now() >= self.lease.until:
             return self.wake_all()
         limit = replica_log.high_watermark + 1
         begin = max(log.start_offset, metadata.purged)
@@ -229,7 +234,10 @@ cdef class LiveReaderSetBase:
 
 
 cdef class DeferredReaders:
-    """The sleeping readers of one client that wait for room in its window. The subclass has that window."""
+    """The sleeping readers of one client that wait for room in its window. The subclass has that window.
+
+    Readers wait only while the window is full, so whatever makes room in it must call `serve_deferred`.
+    """
 
     cdef dict since  # when each reader was deferred, the oldest first
     cdef object now
@@ -251,18 +259,25 @@ cdef class DeferredReaders:
         return True
 
     cpdef serve_deferred(self):
-        """Serve the deferred readers as far as the window allows. Behind a waiting task, they need theirs too."""
+        """Serve the deferred readers as far as the window allows.
+
+        If a task waits for room, wake their tasks instead, so that they queue behind it.
+        """
         cdef LiveReaderBase reader
         cdef double expired = self.now() - MAX_DEFERRAL_SECONDS
-        for reader, since in list(self.since.items()):
-            is_late = self.has_waiting_task or <double> since < expired
-            if not is_late and self.is_full():
+        while self.since:
+            reader = next(iter(self.since))
+            needs_task = self.has_waiting_task or <double> self.since[reader] < expired
+            if not needs_task and self.is_full():
                 break
             del self.since[reader]
-            if is_late:
-                reader.readers.wake(reader)
-            elif reader in reader.readers.unindexed:
-                reader.readers.serve(reader)
+            try:
+                if needs_task:
+                    reader.readers.wake(reader)
+                else:
+                    reader.readers.serve(reader)
+            except Exception as error:  # the caller reads for the whole connection
+                reader.readers.wake(reader, error)
 
 
 def number_of(LiveReaderBase reader not None):

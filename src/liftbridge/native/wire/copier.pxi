@@ -16,8 +16,8 @@ cdef enum:
     BUSY_TRAFFIC = 400
     TRAFFIC_PERIOD_NS = 1000000000
     MAX_QUIET_PERIODS = 3  # a single one may only be the end of a burst
-    # A saturated server needs about 0.1 s for a trace, in which 20 MB can arrive. Once it has to send copies for lack
-    # of room, they delay the next traces too.
+    # The difference between these two is the room for what arrives during a trace, which is about 20 MB on a saturated
+    # server. Once it has to send copies for lack of room, they delay the next traces too.
     URGENT_COPY_BYTES = 16777216
     MAX_HELD_COPY_BYTES = 67108864
     SMALL_PART_BYTES = 4096  # copying less than this is cheaper than keeping the objects of its part

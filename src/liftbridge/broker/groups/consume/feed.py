@@ -93,7 +93,7 @@ class PartitionFeed(PartitionFeedBase):
         self._backoff = ExponentialBackoff(0.02, 1.0)
 
     @property
-    def deferred(self) -> ResponseQueue:
+    def deferred_readers(self) -> ResponseQueue:
         return self._responses
 
     async def run(self) -> None:

@@ -108,6 +108,7 @@ class LiveReaderSet(LiveReaderSetBase):
     def end_sleep(self, reader: LiveReader) -> trio.lowlevel.Task | None:
         """Stop serving a reader, and return its task if it was sleeping."""
         reader.advance_to_shared()
+        reader.end_deferral()
         self._report_queue.pop(reader, None)
         task: trio.lowlevel.Task | None = self.watchers.pop(reader, None) or self.unindexed.pop(reader, None)
         return task
