@@ -207,10 +207,9 @@ def orders_command(language):
 
 def regenerated_stubs(language, directory):
     """Run a library's generator in a copy of it. Return the names of the files that it changes."""
-    files = _library_files(language)
-    copy = _copy_library(language, directory)
-    _shell("sh generate.sh", copy)
-    return [each for each in files if (directory / each).read_bytes() != (ROOT / each).read_bytes()]
+    files, before = _library_files(language), library(language).parents[1]
+    _shell("sh generate.sh", _copy_library(language, directory))
+    return [each for each in files if (directory / each).read_bytes() != (before / each).read_bytes()]
 
 
 def _command(language, built, **programs):
