@@ -24,6 +24,8 @@ const (
 	maxRefusals = 16
 	// maxSilence allows for a member's heartbeats, which come every 5 s, and leaves time to continue within 15 s.
 	maxSilence = 9 * time.Second
+	// warningInterval is how often a cause of retries is logged while it lasts.
+	warningInterval = 30 * time.Second
 )
 
 // turns spreads the calls of all clients in the process over their addresses. Each kind of call takes its own turns, so
@@ -62,6 +64,23 @@ func (r *retries) wait(ctx context.Context) bool {
 	return ctx.Err() == nil
 }
 
+// warnings remembers the causes of retries that were logged recently.
+type warnings struct {
+	causes []string
+	since  time.Time
+}
+
+// due reports whether a cause should be logged now.
+func (w *warnings) due(cause string) bool {
+	if time.Since(w.since) >= warningInterval {
+		*w = warnings{since: time.Now()}
+	} else if slices.Contains(w.causes, cause) {
+		return false
+	}
+	w.causes = append(w.causes, cause)
+	return true
+}
+
 // A plan says where the attempts of a long call go.
 type plan struct {
 	name   string // for the log
@@ -78,6 +97,7 @@ type plan struct {
 // persist calls attempt until it returns nil or an error that is not retried. It returns nil if ctx ends.
 func (c *Client) persist(ctx context.Context, plan plan, attempt func(*call) error) error {
 	var retries retries
+	var warnings warnings
 	var failed string
 	var silences int
 	for turn := plan.turns.next(); ctx.Err() == nil; turn++ {
@@ -119,7 +139,9 @@ func (c *Client) persist(ctx context.Context, plan plan, attempt func(*call) err
 		if !retries.allow(err) && !slices.ContainsFunc(plan.alsoRetry, func(r Reason) bool { return errors.Is(err, r) }) {
 			return err
 		}
-		c.log.Warn("liftbridge: the "+plan.name+" reconnects", "stream", plan.stream, "address", address, "error", err)
+		if warnings.due(address + " " + err.Error()) {
+			c.log.Warn("liftbridge: the "+plan.name+" reconnects", "stream", plan.stream, "address", address, "error", err)
+		}
 		failed = address
 		retries.wait(ctx)
 	}

@@ -247,9 +247,10 @@ func (c *Client) EnsureStream(ctx context.Context, request *pb.CreateStreamReque
 		request = proto.CloneOf(request)
 		request.Subject = request.Name
 	}
+	var warnings warnings
 	_, err := Call(ctx, func(ctx context.Context, request *pb.CreateStreamRequest, _ ...grpc.CallOption) (any, error) {
 		response, err := c.API().CreateStream(ctx, request)
-		if failure := asError(err); failure != nil && failure.temporary() {
+		if failure := asError(err); failure != nil && failure.temporary() && warnings.due(err.Error()) {
 			c.log.Warn("liftbridge: cannot create the stream yet", "stream", request.Name, "error", err)
 		}
 		return response, err

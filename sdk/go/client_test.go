@@ -484,3 +484,40 @@ func TestMemberGetsARecordThatTakesLongToArrive(t *testing.T) {
 		equal(t, client.Consume(ctx, Member{Group: "g", Streams: []string{"s"}}, func(Batch) error { return arrived }), "arrived")
 	})
 }
+
+func TestFailureWithoutACallbackFailsTheNextFlushOrClose(t *testing.T) {
+	s := &script{publish: func(_ int32, call pb.API_PublishBatchesServer) error {
+		return refuse(call, codes.PermissionDenied, ReasonPermissionDenied)
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		producer := must(client.NewProducer(ProducerConfig{Stream: "s"}))
+		must(0, producer.Produce(t.Context(), Message{}, nil))
+		equal(t, errors.Is(producer.Flush(t.Context()), ReasonPermissionDenied), "true")
+		must(0, producer.Produce(t.Context(), Message{}, func(Ack, error) {}))
+		must(0, producer.Flush(t.Context()))
+		must(0, producer.Produce(t.Context(), Message{}, nil))
+		equal(t, errors.Is(producer.Close(t.Context()), ReasonPermissionDenied), "true")
+	})
+}
+
+func TestMemberWithAFixedIDEndsWhenItIsReplaced(t *testing.T) {
+	s := &script{consume: func(_ int32, call pb.API_ConsumeServer) error {
+		equal(t, must(call.Recv()).Open.ConsumerId, "pod-1")
+		return refuse(call, codes.Aborted, ReasonMemberReplaced)
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		err := client.Consume(ctx, Member{Group: "g", Streams: []string{"s"}, ID: "pod-1"}, nil)
+		equal(t, errors.Is(err, ReasonMemberReplaced), "true")
+	})
+}
+
+func TestRepeatedCauseIsLoggedAtIntervals(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var w warnings
+		equal(t, []bool{w.due("a"), w.due("b"), w.due("a")}, "[true true false]")
+		time.Sleep(warningInterval)
+		equal(t, []bool{w.due("a"), w.due("a")}, "[true false]")
+	})
+}

@@ -54,7 +54,8 @@ type Record struct {
 // Time returns when the server has received the message.
 func (r *Record) Time() time.Time { return time.Unix(0, r.timestamp) }
 
-// A Batch has records of one partition, in order. The slice Records is reused when the handler has returned.
+// A Batch has records of one partition, in order. Only the slice Records is reused when the handler has returned; keys,
+// values and headers stay valid.
 type Batch struct {
 	Stream    string
 	Partition int32

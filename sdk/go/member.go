@@ -1,6 +1,7 @@
 package liftbridge
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"strings"
@@ -17,11 +18,16 @@ const commitInterval = 5 * time.Millisecond
 type Member struct {
 	Group   string
 	Streams []string
-	// Timeout limits one call of the handler. The group also waits this long for a member that was killed. The default
-	// is a minute.
+	// ID is the consumer id, which is random by default. The partitions of a member that was killed can wait for Timeout
+	// plus 15 s, unless it restarts with the same ID, such as a pod name. The ID must be unique among the running
+	// members, because Consume fails with ReasonMemberReplaced when another call takes it.
+	ID string
+	// Timeout limits one call of the handler. The default is a minute. The group waits this long plus 15 s (the server's
+	// groups.consumer.timeout) for a member that was killed; see ID.
 	Timeout time.Duration
 	// StartAt returns the first offset to read in an assigned partition, instead of the group's position. A program that
-	// stores offsets together with its results uses this to handle each message exactly once.
+	// stores offsets together with its results uses this to handle each message exactly once. It never runs at the same
+	// time as the handler.
 	StartAt func(stream string, partition int32) (int64, error)
 	// Compress asks for responses in zstd.
 	Compress bool
@@ -33,11 +39,15 @@ type Member struct {
 // When ctx ends, Consume commits what is handled, leaves the group and returns nil. If handle or StartAt fails, it does
 // the same and returns that error.
 func (c *Client) Consume(ctx context.Context, m Member, handle func(Batch) error) error {
-	open := &pb.ConsumeOpen{GroupId: m.Group, ConsumerId: rand.Text(), Streams: m.Streams,
+	open := &pb.ConsumeOpen{GroupId: m.Group, ConsumerId: cmp.Or(m.ID, rand.Text()), Streams: m.Streams,
 		TimeoutMs: uint32(m.Timeout.Milliseconds())}
-	// The id is random, so only an abandoned call of this member can have replaced it.
 	plan := plan{name: "member of " + m.Group, stream: strings.Join(m.Streams, ","), turns: &memberTurns,
-		alsoRetry: []Reason{ReasonAborted, ReasonMemberReplaced}}
+		alsoRetry: []Reason{ReasonAborted}}
+	// Only an abandoned call of this member can have taken a random id. Two processes with a fixed one would keep
+	// replacing each other.
+	if m.ID == "" {
+		plan.alsoRetry = append(plan.alsoRetry, ReasonMemberReplaced)
+	}
 	return c.persist(ctx, plan, func(call *call) error {
 		if err := call.open(pb.API_Consume_FullMethodName, responseCompression(m.Compress)); err != nil {
 			return err

@@ -75,8 +75,15 @@ type Producer struct {
 	largestSent   int           // the size of the largest request since the last one that was too large
 	progress      chan struct{} // closed and replaced when results have been reported
 	closed        bool
-	inFlight      int   // requests that the current call has not answered, even if they have timed out
-	lastFailure   error // of the last call, unless a response has arrived since
+	inFlight      int      // requests that the current call has not answered, even if they have timed out
+	lastFailure   error    // of the last call, unless a response has arrived since
+	unheard       failures // since the last Flush
+}
+
+// failures counts the failed messages that have no callback.
+type failures struct {
+	count int
+	first error
 }
 
 type request struct {
@@ -133,7 +140,8 @@ func (c *Client) NewProducer(config ProducerConfig) (*Producer, error) {
 // Produce copies a message into the buffer, and blocks while that is full. The context limits only this wait.
 //
 // Unless Produce returns an error, done is called exactly once with the result. Callbacks run one at a time in the order
-// of their messages, so they must not wait for Produce, Flush or Close. If done is nil, a failure is only logged.
+// of their messages, so they must not wait for Produce, Flush or Close. If done is nil, a failure is logged, and
+// makes the next Flush or Close fail.
 func (p *Producer) Produce(ctx context.Context, message Message, done func(Ack, error)) error {
 	for i := range message.Headers {
 		if !utf8.ValidString(message.Headers[i].Key) { // the server could not decode the whole request
@@ -202,7 +210,8 @@ func (p *Producer) awaitProgress(ctx context.Context) error {
 	}
 }
 
-// Flush waits until the results of all earlier messages have been reported. It fails only if ctx ends.
+// Flush waits until the results of all earlier messages have been reported. It fails if ctx ends, or if a message
+// without a callback has failed since the last Flush. That error wraps the first such failure.
 func (p *Producer) Flush(ctx context.Context) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -213,10 +222,19 @@ func (p *Producer) Flush(ctx context.Context) error {
 			return err
 		}
 	}
-	return nil
+	return p.takeUnheard()
 }
 
-// Close flushes and stops the producer. If ctx ends first, the unanswered messages fail with ReasonOutcomeUnknown.
+func (p *Producer) takeUnheard() error {
+	unheard := p.unheard
+	if p.unheard = (failures{}); unheard.count == 0 {
+		return nil
+	}
+	return fmt.Errorf("%d of the messages to %s failed, the first with: %w", unheard.count, p.config.Stream, unheard.first)
+}
+
+// Close flushes and stops the producer, and fails as Flush does. If ctx ends first, the unanswered messages fail with
+// ReasonOutcomeUnknown.
 func (p *Producer) Close(ctx context.Context) error {
 	p.mu.Lock()
 	p.closed = true
@@ -228,6 +246,11 @@ func (p *Producer) Close(ctx context.Context) error {
 	p.failAll(unanswered)
 	p.stop()
 	p.running.Wait()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if unheard := p.takeUnheard(); unheard != nil {
+		return errors.Join(err, unheard)
+	}
 	return err
 }
 
@@ -269,8 +292,9 @@ func (p *Producer) report() {
 			if r.settled() {
 				p.queue[0], p.queue = nil, p.queue[1:]
 				p.mu.Unlock()
-				p.runCallbacks(r)
+				unheard := p.runCallbacks(r)
 				p.mu.Lock()
+				p.unheard = failures{p.unheard.count + unheard.count, cmp.Or(p.unheard.first, unheard.first)}
 				p.reported += uint64(len(r.callbacks))
 				p.bufferedBytes -= r.size
 				close(p.progress)
@@ -296,7 +320,7 @@ func (p *Producer) unanswered(when string) error {
 	return newError(ReasonOutcomeUnknown, message)
 }
 
-func (p *Producer) runCallbacks(r *request) {
+func (p *Producer) runCallbacks(r *request) (unheard failures) {
 	offsets, partitions := r.response.GetOffsets(), r.response.GetPartitions()
 	failure := r.err
 	if r.response.GetError() != nil {
@@ -311,7 +335,6 @@ func (p *Producer) runCallbacks(r *request) {
 			refused[int(index)] = err
 		}
 	}
-	var unheard error
 	for i, done := range r.callbacks {
 		ack, err := Ack{Partition: -1, Offset: -1}, failure
 		if err == nil && len(refused) > 0 {
@@ -325,12 +348,13 @@ func (p *Producer) runCallbacks(r *request) {
 		if done != nil {
 			done(ack, err)
 		} else if err != nil {
-			unheard = err
+			unheard = failures{unheard.count + 1, cmp.Or(unheard.first, err)}
 		}
 	}
-	if unheard != nil {
-		p.client.log.Error("liftbridge: messages have failed", "stream", p.config.Stream, "error", unheard)
+	if unheard.count > 0 {
+		p.client.log.Error("liftbridge: messages have failed", "stream", p.config.Stream, "error", unheard.first)
 	}
+	return unheard
 }
 
 // publish keeps a call open while there are messages. A permanent error fails those that are buffered, and later ones
