@@ -37,7 +37,7 @@ export class Client {
     setMaxListeners(0, this.#stopping.signal, this.#closed.signal);
   }
 
-  /** Creates a stream unless it exists, and returns whether it has. The subject defaults to the name. */
+  /** Creates a stream unless it exists, and returns whether it has created it. The subject defaults to the name. */
   async ensureStream(name: string, settings: api.DeepPartial<api.CreateStreamRequest> = {}): Promise<boolean> {
     try {
       await this.call(

@@ -13,25 +13,47 @@ export class LiftbridgeError extends Error {
   override readonly name = "LiftbridgeError";
   readonly reason: Reason;
   readonly errorClass: ErrorClass;
+  /** Whether a message that has failed may be stored nevertheless, whatever the reason. */
+  readonly outcomeUnknown: boolean;
 
-  constructor(reason: Reason, message: string, options: ErrorOptions & { errorClass?: ErrorClass } = {}) {
+  constructor(
+    reason: Reason,
+    message: string,
+    options: ErrorOptions & { errorClass?: ErrorClass; outcomeUnknown?: boolean } = {},
+  ) {
     super(message, options);
     this.reason = reason;
     this.errorClass = options.errorClass ?? classes[reason] ?? "permanent";
+    this.outcomeUnknown = options.outcomeUnknown ?? (reason === "OUTCOME_UNKNOWN" || reason === "PRODUCER_FORGOTTEN");
   }
 }
 
-/** Returns whether an error has one of the reasons, such as `STREAM_NOT_FOUND`. */
+/** Returns a copy of an error which says that the message may be stored. */
+export function inDoubt(error: unknown): LiftbridgeError {
+  if (!(error instanceof LiftbridgeError)) {
+    return new LiftbridgeError("OUTCOME_UNKNOWN", `${error}; the message may be stored`, { cause: error });
+  }
+  if (error.outcomeUnknown) return error;
+  const { reason, message, errorClass } = error;
+  return new LiftbridgeError(reason, `${message}; the message may be stored`, { errorClass, outcomeUnknown: true });
+}
+
+/**
+ * Returns whether an error has one of the reasons, such as `STREAM_NOT_FOUND`. `OUTCOME_UNKNOWN` matches every failed
+ * message that may be stored.
+ */
 export function hasReason(error: unknown, ...reasons: Reason[]): boolean {
-  return error instanceof LiftbridgeError && reasons.includes(error.reason);
+  if (!(error instanceof LiftbridgeError)) return false;
+  return reasons.includes(error.reason) || (error.outcomeUnknown && reasons.includes("OUTCOME_UNKNOWN"));
 }
 
 export function fromStatus({ code, details, metadata }: StatusObject): LiftbridgeError {
   const name = status[code] ?? "UNKNOWN";
   const reason = metadata.get("liftbridge-reason").at(0)?.toString();
+  const message = details.replace(/\s*Resolution note:\s*$/, ""); // grpc-js appends this even without a note
   // Without a reason, the error comes from the network or a proxy, whose codes say nothing about the request.
-  if (!reason) return new LiftbridgeError(name, details, { errorClass: "reconnect" });
-  return new LiftbridgeError(reason, details, { errorClass: classes[reason] ?? classes[name] });
+  if (!reason) return new LiftbridgeError(name, message, { errorClass: "reconnect" });
+  return new LiftbridgeError(reason, message, { errorClass: classes[reason] ?? classes[name] });
 }
 
 export function fromRefusal({ code, message, reasonCode }: PublishAsyncError): LiftbridgeError {

@@ -25,9 +25,21 @@ export interface ConsumeOptions {
   streams: string[];
   /** The records are committed when it returns or its promise resolves. If it fails, the member ends with its error. */
   handler(batch: Batch): unknown;
-  /** Returns the first offset to read in a partition that was just assigned, or undefined for the group's position. */
+  /**
+   * The consumer id, which is random by default. The partitions of a member that was killed can wait for `timeoutMs`
+   * plus 15 s, unless it restarts with the same id, such as a pod name. The id must be unique among the running members,
+   * because `consume` rejects with `MEMBER_REPLACED` when another call takes it.
+   */
+  consumerId?: string;
+  /**
+   * Returns the first offset to read in a partition that was just assigned, or undefined for the group's position.
+   * It never runs at the same time as `handler`.
+   */
   startAt?(stream: string, partition: number): bigint | undefined | Promise<bigint | undefined>;
-  /** Limits one call of `handler`; a minute by default. The group also waits this long for a member that was killed. */
+  /**
+   * Limits one call of `handler`; a minute by default. The group waits this long plus 15 s (the server's
+   * `groups.consumer.timeout`) for a member that was killed; see `consumerId`.
+   */
   timeoutMs?: number;
   /** Stops the member, which finishes and commits its current batch, and leaves the group. */
   signal?: AbortSignal;
@@ -48,10 +60,13 @@ export class Member {
     const { group, streams, timeoutMs } = options;
     if (!Array.isArray(streams)) throw new TypeError("streams must be an array of names");
     this.#what = `member of ${group}`;
-    this.#first = api.ConsumeRequest.create({ open: { groupId: group, consumerId: randomUUID(), streams, timeoutMs } });
+    const consumerId = options.consumerId || randomUUID();
+    this.#first = api.ConsumeRequest.create({ open: { groupId: group, consumerId, streams, timeoutMs } });
     api.ConsumeRequest.encode(this.#first); // grpc-js would report an invalid request like a failure of the network
-    // Nobody else has this random id, so only an abandoned call of this member can have replaced it.
-    this.#retries = new Retries(this.#what, transport.log, ["ABORTED", "MEMBER_REPLACED"]);
+    // Only an abandoned call of this member can have taken a random id. Two processes with a fixed one would keep
+    // replacing each other.
+    const alsoRetried = options.consumerId ? ["ABORTED"] : ["ABORTED", "MEMBER_REPLACED"];
+    this.#retries = new Retries(this.#what, transport.log, alsoRetried);
   }
 
   async run(): Promise<void> {

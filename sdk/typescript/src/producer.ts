@@ -8,7 +8,7 @@ import { randomBytes } from "node:crypto";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { compressionAlgorithms } from "@grpc/grpc-js";
 import { type Call, Patience } from "./call.js";
-import { fromRefusal, hasReason, LiftbridgeError } from "./errors.js";
+import { fromRefusal, hasReason, inDoubt, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
 import { Retries } from "./retries.js";
 import type { Transport } from "./transport.js";
@@ -56,6 +56,7 @@ interface Request {
   number: number;
   entries: Entry[];
   firstSent: number;
+  isResent?: boolean;
 }
 
 export class Producer {
@@ -142,7 +143,8 @@ export class Producer {
     const { count, first } = this.#unreported;
     this.#unreported = undefined;
     const text = `${count} of the messages to ${this.stream} failed, the first with: ${first.message}`;
-    throw new LiftbridgeError(first.reason, text, { errorClass: first.errorClass, cause: first });
+    const { reason, errorClass, outcomeUnknown } = first;
+    throw new LiftbridgeError(reason, text, { errorClass, outcomeUnknown, cause: first });
   }
 
   /** Refuses further messages, flushes, and disconnects. */
@@ -193,6 +195,7 @@ export class Producer {
       const expired = request.entries.findLastIndex((entry) => entry.isSettled) + 1;
       request.entries.splice(0, expired);
       request.number += expired;
+      request.isResent = true;
     }
     this.#unanswered = this.#unanswered.filter((request) => request.entries.length);
     for (const request of this.#unanswered) this.#write(request, Math.ceil(performance.now() - request.firstSent));
@@ -239,11 +242,16 @@ export class Producer {
   #receive(response: api.PublishBatchResponse): void {
     const position = this.#unanswered.findIndex((request) => `${request.number}` === response.correlationId);
     if (position < 0) return;
-    const [{ entries }] = this.#unanswered.splice(position, 1);
+    const [{ entries, isResent }] = this.#unanswered.splice(position, 1);
+    const toError = (refusal: api.PublishAsyncError) => {
+      const error = fromRefusal(refusal);
+      // The server checks these before it looks for a duplicate.
+      return isResent && hasReason(error, "READONLY", "PERMISSION_DENIED") ? inDoubt(error) : error;
+    };
     const errors = new Array<LiftbridgeError | undefined>(entries.length);
-    if (response.error) errors.fill(fromRefusal(response.error));
+    if (response.error) errors.fill(toError(response.error));
     for (const refusal of response.refusals) {
-      const error = fromRefusal(refusal.error ?? api.PublishAsyncError.create());
+      const error = toError(refusal.error ?? api.PublishAsyncError.create());
       for (const index of refusal.indexes) errors[index] = error;
     }
     entries.forEach((entry, index) => {
@@ -272,8 +280,10 @@ export class Producer {
   }
 
   #failAll(error: LiftbridgeError): void {
-    const entries = [...this.#unanswered.splice(0).flatMap((request) => request.entries), ...this.#dequeue(-1)];
-    for (const entry of entries) this.#settle(entry, { error });
+    const sent = this.#unanswered.splice(0).flatMap((request) => request.entries);
+    const doubted = inDoubt(error);
+    for (const entry of sent) this.#settle(entry, { error: doubted });
+    for (const entry of this.#dequeue(-1)) this.#settle(entry, { error });
   }
 
   /** Expired messages stay in their request until the call ends, because its response lists them by position. */

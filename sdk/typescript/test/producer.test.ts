@@ -115,3 +115,24 @@ test("a value of another type is refused before it gets a number", async (t) => 
   await assert.rejects(client.producer("s").publish({ value: [1] as never }), TypeError);
   await client.close();
 });
+
+test("a permanent error after an unanswered attempt says that the outcome is unknown", async (t) => {
+  const { client, accept } = await connected(t);
+  const producer = client.producer("s");
+  const refused = producer.publish({ value: "a" });
+  const broken = await accept(publishBatches);
+  await broken.next();
+  broken.fail(status.UNAVAILABLE, "UNAVAILABLE");
+  const call = await accept(publishBatches);
+  answer(call, await call.next(), [0]);
+  await assert.rejects(refused, { reason: "READONLY", outcomeUnknown: true });
+
+  const fresh = producer.publish({ value: "b" });
+  answer(call, await call.next(), [0]);
+  await assert.rejects(fresh, { reason: "READONLY", outcomeUnknown: false });
+
+  await producer.send({ value: "c" });
+  await call.next();
+  call.fail(status.PERMISSION_DENIED, "PERMISSION_DENIED");
+  await assert.rejects(client.close(), { reason: "PERMISSION_DENIED", outcomeUnknown: true });
+});

@@ -170,3 +170,13 @@ test("the start of a job reaches the server although its handler blocks the even
   call.stream.write(queue.WorkResponse.create({ opened, received: 1n, jobs: [{ offset: 5n }] }));
   assert.deepEqual((await call.next(({ start }) => start.length)).start, [5n]);
 });
+
+test("a member with a fixed id ends when it is replaced", async (t) => {
+  const { client, accept } = await connected(t);
+  const consuming = client.consume({ group: "g", streams: ["s"], consumerId: "pod-1", handler() {} });
+  const call = await accept(api.APIService.consume);
+  assert.equal((await call.next()).open?.consumerId, "pod-1");
+  call.fail(status.ABORTED, "MEMBER_REPLACED");
+  await assert.rejects(consuming, { reason: "MEMBER_REPLACED" });
+  await client.close();
+});
