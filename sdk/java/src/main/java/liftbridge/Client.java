@@ -237,6 +237,8 @@ public final class Client implements AutoCloseable {
   /**
    * Closes the readers, then the producers, which their handlers may use, and then the connections.
    * It waits for that, unless a handler calls it or the caller is interrupted.
+   *
+   * @throws LiftbridgeException if closing one of the producers would
    */
   @Override
   public void close() {
@@ -251,8 +253,8 @@ public final class Client implements AutoCloseable {
     var closer =
         new Thread(
             () -> {
-              readers.forEach(Task::close);
-              open.forEach(Task::close);
+              readers.forEach(Task::stopAndWait);
+              open.forEach(Task::stopAndWait);
               servers.close();
             },
             "liftbridge close");
@@ -261,6 +263,7 @@ public final class Client implements AutoCloseable {
     if (open.stream().noneMatch(Task::inOwnThread)) {
       try {
         closer.join();
+        open.forEach(Task::throwUnobserved);
       } catch (InterruptedException interrupted) {
         Thread.currentThread().interrupt();
       }

@@ -13,13 +13,24 @@ public final class LiftbridgeException extends RuntimeException {
   private final String reason;
   private final ErrorClass errorClass;
   private final String description;
+  private final boolean maybeStored;
 
   private LiftbridgeException(
       String reason, ErrorClass errorClass, String description, Throwable cause) {
+    this(reason, errorClass, description, cause, reason.equals(Reason.PRODUCER_FORGOTTEN.name()));
+  }
+
+  private LiftbridgeException(
+      String reason,
+      ErrorClass errorClass,
+      String description,
+      Throwable cause,
+      boolean maybeStored) {
     super(reason + ": " + description, cause);
     this.reason = reason;
     this.errorClass = errorClass;
     this.description = description;
+    this.maybeStored = maybeStored;
   }
 
   LiftbridgeException(Reason reason, String description, Throwable cause) {
@@ -51,6 +62,19 @@ public final class LiftbridgeException extends RuntimeException {
     return new LiftbridgeException(reason, classOf(reason, code), refusal.getMessage(), null);
   }
 
+  /** Returns a copy which says that the message may be stored. */
+  LiftbridgeException inDoubt() {
+    String text = description + "; the message may be stored";
+    return is(Reason.OUTCOME_UNKNOWN)
+        ? this
+        : new LiftbridgeException(reason, errorClass, text, getCause(), true);
+  }
+
+  /** Returns an error of the same kind with another text, and with this one as its cause. */
+  LiftbridgeException wrap(String text) {
+    return new LiftbridgeException(reason, errorClass, text, this, maybeStored);
+  }
+
   private static ErrorClass classOf(String reason, String code) {
     return known(reason).or(() -> known(code)).orElse(Reason.UNKNOWN).errorClass();
   }
@@ -68,9 +92,12 @@ public final class LiftbridgeException extends RuntimeException {
     return reason;
   }
 
-  /** Returns whether the error has this reason. */
+  /**
+   * Returns whether the error has this reason. {@code OUTCOME_UNKNOWN} matches every failed message
+   * that may be stored, whatever its reason.
+   */
   public boolean is(Reason expected) {
-    return reason.equals(expected.name());
+    return reason.equals(expected.name()) || (maybeStored && expected == Reason.OUTCOME_UNKNOWN);
   }
 
   /** Returns whether and how the request can be retried. */

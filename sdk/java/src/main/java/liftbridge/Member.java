@@ -32,6 +32,7 @@ public final class Member extends Task {
   }
 
   private final ConsumeOpen open;
+  private final boolean randomId;
   private final Positions positions;
   private final Handler handler;
 
@@ -47,8 +48,20 @@ public final class Member extends Task {
     }
 
     /**
-     * Limits one call of the handler. The group also waits this long for a member that was killed.
-     * The default is a minute.
+     * Sets the consumer id, which is random by default. The partitions of a member that was killed
+     * can wait for the {@link #timeout} plus 15 s, unless it restarts with the same id, such as a
+     * pod name. The id must be unique among the running members, because a member fails with {@code
+     * MEMBER_REPLACED} when another call takes it.
+     */
+    public Builder consumerId(String consumerId) {
+      open.setConsumerId(consumerId);
+      return this;
+    }
+
+    /**
+     * Limits one call of the handler. The default is a minute. The group waits this long plus 15 s
+     * (the server's {@code groups.consumer.timeout}) for a member that was killed; see {@link
+     * #consumerId}.
      */
     public Builder timeout(Duration timeout) {
       if (timeout.toMillis() <= 0) {
@@ -58,7 +71,10 @@ public final class Member extends Task {
       return this;
     }
 
-    /** Starts each assigned partition at the program's own offset, instead of the group's. */
+    /**
+     * Starts each assigned partition at the program's own offset, instead of the group's. It is
+     * never asked while the handler runs.
+     */
     public Builder positions(Positions positions) {
       this.positions = positions;
       return this;
@@ -74,16 +90,22 @@ public final class Member extends Task {
 
   private Member(Builder settings, Handler handler) {
     super(settings.client, "member of " + settings.open.getGroupId());
-    open = settings.open.clone().setConsumerId(UUID.randomUUID().toString()).build();
+    randomId = settings.open.getConsumerId().isEmpty();
+    String id = randomId ? UUID.randomUUID().toString() : settings.open.getConsumerId();
+    open = settings.open.clone().setConsumerId(id).build();
     positions = settings.positions;
     this.handler = handler;
   }
 
   @Override
   void run() throws Exception {
-    // ABORTED means that a commit came too late. Nobody else knows the random id, so the member can
+    // ABORTED means that a commit came too late. Nobody else knows a random id, so the member can
     // only be replaced by a call that it has given up, and that a stalled server reads late.
-    var backoff = new Backoff(name, Reason.ABORTED, Reason.MEMBER_REPLACED);
+    // Two processes with a fixed id would keep replacing each other.
+    var backoff =
+        randomId
+            ? new Backoff(name, Reason.ABORTED, Reason.MEMBER_REPLACED)
+            : new Backoff(name, Reason.ABORTED);
     while (!stopping) {
       if (!backoff.due()) {
         signal.await();

@@ -3,6 +3,7 @@ package liftbridge;
 import com.google.protobuf.CodedOutputStream;
 import io.grpc.CallOptions;
 import io.grpc.Metadata;
+import java.lang.System.Logger.Level;
 import java.security.SecureRandom;
 import java.time.Duration;
 import java.util.ArrayDeque;
@@ -16,6 +17,7 @@ import java.util.concurrent.CompletableFuture;
 import liftbridge.proto.APIGrpc;
 import liftbridge.proto.AckPolicy;
 import liftbridge.proto.BatchMessage;
+import liftbridge.proto.PublishAsyncError;
 import liftbridge.proto.PublishBatchRequest;
 import liftbridge.proto.PublishBatchResponse;
 import liftbridge.proto.PublishRequest.Partitioning;
@@ -69,18 +71,22 @@ public final class Producer extends Task {
   private long nextNumber;
   private long settledBelow; // each message with a lower number has its result
   private boolean ended;
+  private long unobserved; // failed messages of enqueue since the last flush
+  private LiftbridgeException firstUnobserved;
 
   // Only the producer's thread uses these.
   private final NavigableMap<Long, Batch> unanswered = new TreeMap<>();
   private final Backoff backoff;
   private Call<PublishBatchRequest, PublishBatchResponse> call;
   private long sentUpTo; // the number of the last batch that was sent in this call
+  private long resentUpTo = -1; // the unanswered batches up to this number have been resent
   private int owed; // responses in this call, also to batches that have timed out
   private long largestSent; // the size of the largest batch in this call
   private long batchBytes = MAX_BATCH_BYTES;
   private long silenceMs = Call.SILENCE_MS;
   private long releasedBytes;
   private LiftbridgeException lastError;
+  private Throwable lastLogged;
 
   /** The settings of a producer. */
   public static final class Builder {
@@ -151,6 +157,46 @@ public final class Producer extends Task {
    * @throws IllegalStateException if the producer is closed
    */
   public CompletableFuture<Ack> send(Message message) throws InterruptedException {
+    var result = new CompletableFuture<Ack>();
+    accept(message, result);
+    return result;
+  }
+
+  /**
+   * Is like {@link #send}, but has no future. A failure is logged, and the next {@link #flush} or
+   * {@link #close} throws it.
+   */
+  public void enqueue(Message message) throws InterruptedException {
+    var result = new CompletableFuture<Ack>();
+    result.exceptionally(this::remember);
+    accept(message, result);
+  }
+
+  private Ack remember(Throwable error) {
+    if (error != lastLogged) {
+      lastLogged = error;
+      Client.LOG.log(Level.ERROR, name + ": messages failed with " + error.getMessage());
+    }
+    synchronized (lock) {
+      if (unobserved++ == 0) {
+        firstUnobserved = (LiftbridgeException) error;
+      }
+    }
+    return null;
+  }
+
+  @Override
+  void throwUnobserved() {
+    synchronized (lock) {
+      if (unobserved > 0) {
+        String text = unobserved + " of the messages to " + stream + " failed, the first with: ";
+        unobserved = 0;
+        throw firstUnobserved.wrap(text + firstUnobserved.description());
+      }
+    }
+  }
+
+  private void accept(Message message, CompletableFuture<Ack> result) throws InterruptedException {
     var encoded =
         BatchMessage.newBuilder()
             .setKey(message.key())
@@ -160,7 +206,6 @@ public final class Producer extends Task {
     int size =
         CodedOutputStream.computeMessageSize(PublishBatchRequest.MESSAGES_FIELD_NUMBER, encoded);
     long cost = (long) size + MESSAGE_OVERHEAD;
-    var result = new CompletableFuture<Ack>();
     synchronized (lock) {
       // The producer's own thread cannot wait, because only it makes room.
       while (usedBytes > 0
@@ -178,10 +223,13 @@ public final class Producer extends Task {
       usedBytes += cost;
     }
     signal.raise();
-    return result;
   }
 
-  /** Waits until each message that was accepted before has its result, which can be a failure. */
+  /**
+   * Waits until each message that was accepted before has its result.
+   *
+   * @throws LiftbridgeException if a message of {@link #enqueue} has failed since the last flush
+   */
   public void flush() throws InterruptedException {
     if (inOwnThread()) {
       throw new IllegalStateException("an action that depends on a result cannot flush");
@@ -191,6 +239,7 @@ public final class Producer extends Task {
         lock.wait();
       }
     }
+    throwUnobserved();
   }
 
   @Override
@@ -267,6 +316,9 @@ public final class Producer extends Task {
       }
       unanswered.put(batch.number(), batch);
       sentUpTo = batch.number();
+      if (resent != null) {
+        resentUpTo = Math.max(resentUpTo, sentUpTo);
+      }
       var request =
           PublishBatchRequest.newBuilder()
               .setStream(stream)
@@ -342,11 +394,11 @@ public final class Producer extends Task {
       return; // it has timed out
     }
     if (response.hasError()) {
-      var error = LiftbridgeException.of(response.getError());
+      var error = refusalOf(batch, response.getError());
       batch.messages.forEach(pending -> pending.result.completeExceptionally(error));
     }
     for (var refusal : response.getRefusalsList()) {
-      var error = LiftbridgeException.of(refusal.getError());
+      var error = refusalOf(batch, refusal.getError());
       refusal
           .getIndexesList()
           .forEach(index -> batch.messages.get(index).result.completeExceptionally(error));
@@ -359,6 +411,13 @@ public final class Producer extends Task {
     }
     unanswered.remove(batch.number());
     release(batch.messages);
+  }
+
+  private LiftbridgeException refusalOf(Batch batch, PublishAsyncError refusal) {
+    var error = LiftbridgeException.of(refusal);
+    // The server checks these before it looks for a duplicate.
+    boolean early = error.is(Reason.READONLY) || error.is(Reason.PERMISSION_DENIED);
+    return early && batch.number() <= resentUpTo ? error.inDoubt() : error;
   }
 
   /** The server does not say which request was too large, but the largest one certainly is. */
@@ -420,7 +479,8 @@ public final class Producer extends Task {
   }
 
   private void failAll(LiftbridgeException error) {
-    unanswered.values().forEach(batch -> fail(batch.messages, error));
+    var doubted = error.inDoubt();
+    unanswered.values().forEach(batch -> fail(batch.messages, doubted));
     unanswered.clear();
     fail(dequeueUntil(Long.MAX_VALUE), error);
   }

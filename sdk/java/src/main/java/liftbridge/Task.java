@@ -64,10 +64,22 @@ public abstract sealed class Task implements AutoCloseable
 
   /**
    * Finishes the work that has begun, and ends the task. It waits for that, unless a handler of
-   * this task calls it or the caller is interrupted. Only {@link #done} reports failures.
+   * this task calls it or the caller is interrupted. Only {@link #done} reports a failure of the
+   * task.
+   *
+   * @throws LiftbridgeException if a message of {@link Producer#enqueue} has failed since the last
+   *     flush
    */
   @Override
   public final void close() {
+    stopAndWait();
+    throwUnobserved();
+  }
+
+  /** Throws a failure that has no future to report it, and forgets it. */
+  void throwUnobserved() {}
+
+  final void stopAndWait() {
     stop();
     if (!inOwnThread()) {
       try {

@@ -1,6 +1,7 @@
 package liftbridge;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertNotEquals;
 import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertSame;
@@ -34,6 +35,7 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.function.Executable;
 
 /** What the library sends when a call breaks at a chosen moment. */
 @Timeout(60)
@@ -101,6 +103,49 @@ class ProtocolTest {
             .addRefusals(refusal)
             .build());
     assertEquals("READONLY", ((LiftbridgeException) failureOf(result)).reason());
+  }
+
+  @Test
+  void failureWithoutAFutureFailsTheNextFlushOrClose() throws Exception {
+    var producer = client.producer("orders").start();
+    for (Executable wait : List.<Executable>of(producer::flush, producer::close)) {
+      producer.flush();
+      producer.enqueue(Message.of("ann", "tea"));
+      var call = server.accept(APIGrpc.getPublishBatchesMethod());
+      call.take();
+      call.fail(Status.PERMISSION_DENIED, Reason.PERMISSION_DENIED);
+      var error = assertThrows(LiftbridgeException.class, wait);
+      assertEquals("PERMISSION_DENIED", error.reason());
+      assertTrue(error.is(Reason.OUTCOME_UNKNOWN));
+    }
+  }
+
+  @Test
+  void refusalIsInDoubtOnlyAfterAResend() throws Exception {
+    var producer = client.producer("orders").start();
+    var result = producer.send(Message.of("ann", "tea"));
+    var broken = server.accept(APIGrpc.getPublishBatchesMethod());
+    broken.take();
+    broken.fail(Status.UNAVAILABLE, Reason.UNAVAILABLE);
+    var call = server.accept(APIGrpc.getPublishBatchesMethod());
+    var refusal =
+        PublishBatchResponse.newBuilder()
+            .setError(PublishAsyncError.newBuilder().setReasonCode("READONLY"));
+    call.send(refusal.setCorrelationId(call.take().getCorrelationId()).build());
+    assertTrue(((LiftbridgeException) failureOf(result)).is(Reason.OUTCOME_UNKNOWN));
+
+    result = producer.send(Message.of("ann", "milk"));
+    call.send(refusal.setCorrelationId(call.take().getCorrelationId()).build());
+    assertFalse(((LiftbridgeException) failureOf(result)).is(Reason.OUTCOME_UNKNOWN));
+  }
+
+  @Test
+  void memberWithAFixedIdEndsWhenItIsReplaced() throws Exception {
+    var member = client.member("billing", "orders").consumerId("pod-1").start(messages -> {});
+    var call = server.accept(APIGrpc.getConsumeMethod());
+    assertEquals("pod-1", call.take().getOpen().getConsumerId());
+    call.fail(Status.ABORTED, Reason.MEMBER_REPLACED);
+    assertEquals("MEMBER_REPLACED", ((LiftbridgeException) failureOf(member.done())).reason());
   }
 
   @Test
