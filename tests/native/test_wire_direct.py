@@ -187,8 +187,8 @@ def test_held_copies_stay_within_their_share_of_the_budget(tmp_path):
     while not (sent := leader.publish(value)):
         leader.partition.commit()
         held += 1
-        assert leader.server.lanes.budget.held == leader.server.holder.size <= 32 << 20
-    assert len(sent) == held + 1 > 60
+        assert leader.server.lanes.budget.held == leader.server.holder.size <= 64 << 20
+    assert len(sent) == held + 1 > 120
 
 
 def test_only_unconfirmed_copies_are_sent_again(leader):
