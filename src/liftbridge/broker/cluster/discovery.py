@@ -153,8 +153,8 @@ def decode(data: bytes, secrets: ClusterSecrets, own_id: str = "this server") ->
     )
     if secrets.are_required and not is_proven:
         raise AnnouncementError(
-            f"at {message.host}:{message.port}, {announcement.secret_mismatch}. A separate cluster needs its "
-            "own clustering.namespace",
+            f"server {message.server_id} at {message.host}:{message.port}; {announcement.secret_mismatch}. A "
+            "separate cluster needs its own clustering.namespace",
             announcement,
         )
     return announcement
