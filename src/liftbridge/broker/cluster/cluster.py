@@ -204,7 +204,7 @@ class ClusterMember:
         if self._heartbeats.active:
             return ""
         mismatches = self.mismatches
-        if not self._address_book.anybody():  # its metadata is not applied yet, so it connects to nobody
+        if not self._address_book.anybody():  # the metadata is not applied yet, so no server is dialed
             strangers = self._discovery.strangers.values()
             own = self._data.cluster_id
             mismatches = {
@@ -449,7 +449,7 @@ class ClusterMember:
         linked = list(filter(None, map(self.peers.identity_on_link, self.peers.linked)))
         key = ACCEPT_NO_SECRET if self._config.transition.accept_no_secret else OLD_SECRET
         for server_id in sorted(each.server_id for each in linked if each.has_old_secret):
-            yield f"{key} is needed by {server_id}, which has not got the same clustering.secret yet"
+            yield f"{key} is needed by {server_id}, which does not have the same clustering.secret yet"
         settings = {each.server_id: each.settings for each in linked}
         yield from differences({**settings, self._data.server_id: self._shared_settings})
         yield from self._discovery.refused_applicants()

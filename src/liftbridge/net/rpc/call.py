@@ -258,7 +258,7 @@ class RpcMethodTable:
         start_reason: returns what the start is waiting for, or "" if callers may not know that.
     """
 
-    def __init__(self, starting: bool = False, start_reason: Callable[[], str] = str) -> None:
+    def __init__(self, starting: bool = False, start_reason: Callable[[], str] = lambda: "") -> None:
         self.starting = starting
         self.start_reason = start_reason
         self._by_path: dict[str, RpcMethod] = {}

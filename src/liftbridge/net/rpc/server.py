@@ -76,7 +76,7 @@ class RpcServer:
         guard: "Guard | None" = None,
         read_cycle: "ReadCycle | None" = None,
         starting: bool = False,
-        start_reason: Callable[[], str] = str,
+        start_reason: Callable[[], str] = lambda: "",
     ) -> None:
         self._methods = RpcMethodTable(starting, start_reason)
         self._methods.add(services, guard)
