@@ -13,7 +13,7 @@ from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.net.rpc import RpcFailedError
-from liftbridge.proto.internal_pb2 import ErasureCount
+from liftbridge.proto.internal_pb2 import ErasureCount, SkippedMessage
 from liftbridge.protocol.feature_levels import FeatureLevel
 
 
@@ -22,6 +22,9 @@ from liftbridge.protocol.feature_levels import FeatureLevel
     [
         (ErasureCount(leads=True), FeatureLevel.ERASURE_HISTORY, 60, True),
         (ErasureCount(leads=True, count=1), FeatureLevel.ERASURE_HISTORY, 60, False),
+        (ErasureCount(leads=True, purged=1), FeatureLevel.ERASURE_HISTORY, 60, False),
+        (ErasureCount(leads=True, skips=[SkippedMessage(offset=1)]), FeatureLevel.ERASURE_HISTORY, 60, True),
+        (ErasureCount(leads=True, skips=[SkippedMessage(offset=2)]), FeatureLevel.ERASURE_HISTORY, 60, False),
         (ErasureCount(leads=False), FeatureLevel.ERASURE_HISTORY, 60, False),
         (NoResponse("it is starting", declined=True), FeatureLevel.ERASURE_HISTORY, 60, False),
         (NoResponse("it is too old", declined=True), FeatureLevel.ERASURE_HISTORY - 1, 60, True),
@@ -41,7 +44,7 @@ async def test_proofs_of_a_follower(autojump_clock, answer, level, election_ends
     guard = ErasureGuard(controller, requests, PartitionLeaderLease(2), FailureDetectionTimeouts(), None)
     follower = SimpleNamespace(
         serves_as_leader=False,
-        stream=SimpleNamespace(stream_id=uuid.UUID(int=1)),
+        stream=SimpleNamespace(stream_id=uuid.UUID(int=1), skips=[("", 0, 1, 0)]),
         metadata=PartitionRecord(0, ("a", "b"), ("a", "b"), "a", 0, 0),
     )
     with nullcontext() if delivers else pytest.raises(RpcFailedError):

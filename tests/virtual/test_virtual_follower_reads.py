@@ -24,13 +24,15 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import STREAM, wait_healthy, within
 from virtual_cluster.world import world
 
-from liftbridge.broker.subscriptions.follower_reads import MAX_METADATA_AGE
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import ConsumeResponse
 from liftbridge.protocol.names import GROUP_CURSORS
 from liftbridge.protocol.reasons import Reason
 
 CONTROLLER, LEADER, FOLLOWER = "s1", "s2", "s3"
+REMOVALS = ["erasure", "purge", "skip"]
+# A skip looks up the group's positions, which must not wait for the server that a test cuts off.
+CURSORS_ON_CONTROLLER = {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": 1}
 
 
 @asynccontextmanager
@@ -52,6 +54,15 @@ async def replicated_stream(cluster, config=None, *, size=3, replicas=(), **sett
 async def publish(count, size=100, server=LEADER, **fields):
     for _ in range(count):
         await send(server, b"x" * size, **fields)
+
+
+async def remove(client, removal, offset):
+    if removal == "erasure":
+        await client.cluster.delete_message(STREAM, offset)
+    elif removal == "purge":
+        await client.cluster.purge_stream(STREAM, before_offset=offset + 1)
+    else:
+        await client.cluster.skip_message("g", partition=0, offset=offset)
 
 
 async def member_at_follower(cluster, **settings):
@@ -139,13 +150,13 @@ async def test_commits_wake_no_task(cluster, readers):
 
 
 @asynccontextmanager
-async def member_with_a_full_window(cluster):
+async def member_with_a_full_window(cluster, server=FOLLOWER):
     """Yield a call that waits at the end of the log, and the last response that fits its window."""
     settings = {"groupId": "g", "consumerId": "c", "streams": [STREAM], "maxUncommitted": 2}
-    async with raw_rpc.open_call(FOLLOWER, "Consume", open=settings) as call:
+    async with raw_rpc.open_call(server, "Consume", open=settings) as call:
         await commit_until(call, 4)
-        await wait_source(cluster, FOLLOWER)
-        lease = replica_of(cluster, FOLLOWER).replica_log.services.replicator.lease
+        await wait_source(cluster, server)
+        lease = replica_of(cluster, server).replica_log.services.replicator.lease
         await poll(lambda: lease.until > trio.current_time())  # without it, tasks deliver everything
         for _ in range(2):
             await publish(1)
@@ -182,26 +193,75 @@ async def test_burst_beyond_the_window_wakes_no_task(cluster):
         assert counter.steps
 
 
-@pytest.mark.parametrize("follower", ["current", "late"])
-@pytest.mark.parametrize("removal", ["erasure", "purge", "skip"])
+@pytest.mark.parametrize("follower", ["current", "distant", "late"])
+@pytest.mark.parametrize("removal", REMOVALS)
 @scenario
 async def test_message_that_is_removed_while_the_window_is_full_is_not_delivered(cluster, removal, follower):
-    async with replicated_stream(cluster) as client, member_with_a_full_window(cluster) as (call, response):
+    async with (
+        replicated_stream(cluster, CURSORS_ON_CONTROLLER) as client,
+        member_with_a_full_window(cluster) as (call, response),
+    ):
         await publish(2)
         await trio.sleep(0.01)
         if follower == "late":
             cluster.network.cut(FOLLOWER, CONTROLLER)
-        if removal == "erasure":
-            await client.cluster.delete_message(STREAM, 7)
-        elif removal == "purge":
-            await client.cluster.purge_stream(STREAM, before_offset=8)
-        else:
-            await client.cluster.skip_message("g", partition=0, offset=7)
-        await trio.sleep(MAX_METADATA_AGE if follower == "late" else 0.01)
+        elif follower == "distant":
+            cluster.network.delay(FOLLOWER, [CONTROLLER], 0.03)
+        await remove(client, removal, 7)
         await call.send(commit=response.id)
-        await trio.sleep(0.5)
+        await trio.sleep(0.2)
         cluster.network.heal()
         assert await commit_until(call, 8) == [[8]]
+
+
+@pytest.mark.parametrize("reader", ["deferred", "read-ahead"])
+@pytest.mark.parametrize("removal", REMOVALS)
+@scenario
+async def test_leader_that_is_cut_off_delivers_nothing_that_its_successor_removes(cluster, removal, reader):
+    async with (
+        replicated_stream(cluster, CURSORS_ON_CONTROLLER) as client,
+        member_with_a_full_window(cluster, LEADER) as (call, response),
+    ):
+        if reader == "read-ahead":
+            await publish(4)  # the task reads them all, and sends the first two
+            await call.send(commit=response.id)
+            response = await call.receive()
+        else:
+            await publish(2)
+        cluster.cut_off(LEADER)
+        await servers.wait_state(CONTROLLER, LEADER, "FENCED")
+        await remove(client, removal, response.records[-1].offset + 1)
+        assert await offsets_until_the_end(call, response) == []
+
+
+async def offsets_until_the_end(call, response):
+    """Commit `response` and all later ones, and return the offsets that arrive within a few seconds."""
+    offsets = []
+    with trio.move_on_after(5), suppress(CallEndedError):
+        while True:
+            await call.send(commit=response.id)
+            response = await call.receive()
+            offsets += [record.offset for record in response.records]
+    return offsets
+
+
+@scenario
+async def test_read_quota_limits_a_deferred_reader(cluster):
+    async with (
+        replicated_stream(cluster, {"quotas.client.read.bytes": 20_000}),
+        member_with_a_full_window(cluster) as (call, response),
+    ):
+        began = world.now()
+        for first in range(7, 107, 2):
+            await publish(2, size=1000)
+            await trio.sleep(0.005)
+            offsets = []
+            while len(offsets) < 2:
+                await call.send(commit=response.id)
+                response = await call.receive()
+                offsets += [record.offset for record in response.records]
+            assert offsets == [first, first + 1]
+        assert 4 <= world.now() - began < 7
 
 
 # Followers that are unfit.
@@ -354,7 +414,7 @@ async def test_gap_is_reported_and_counted(cluster, cause):
 
 
 @pytest.mark.parametrize("follower", ["current", "late"])
-@pytest.mark.parametrize("removal", ["erasure", "purge", "skip"])
+@pytest.mark.parametrize("removal", REMOVALS)
 @scenario
 async def test_removed_message_is_not_delivered(cluster, removal, follower):
     """A late follower has yet to hear of the removal when its member begins to read."""
@@ -362,12 +422,7 @@ async def test_removed_message_is_not_delivered(cluster, removal, follower):
         member = await waiting_member(cluster, client, 1)
         if follower == "late":
             cluster.network.cut(FOLLOWER, CONTROLLER)
-        if removal == "erasure":
-            await client.cluster.delete_message(STREAM, 2)
-        elif removal == "purge":
-            await client.cluster.purge_stream(STREAM, before_offset=3)
-        else:
-            await client.cluster.skip_message("g", partition=0, offset=2)
+        await remove(client, removal, 2)
         member.may_start.set()
         await trio.sleep(0.5)
         cluster.network.heal()
@@ -520,13 +575,33 @@ async def test_backlog_at_a_follower_without_controller_respects_a_purge(cluster
             await wait_source(cluster, FOLLOWER)
             cluster.network.cut(FOLLOWER, CONTROLLER)
             await client.cluster.purge_stream(STREAM, everything=True)
-            offsets = []
-            with trio.move_on_after(5), suppress(CallEndedError):
-                while True:
-                    await call.send(commit=response.id)
-                    response = await call.receive()
-                    offsets += [record.offset for record in response.records]
-        assert not offsets
+            assert await offsets_until_the_end(call, response) == []
+
+
+@pytest.mark.parametrize("leader", ["reachable", "cut"])
+@scenario
+async def test_subscriber_of_a_follower_without_controller_gets_no_purged_message(cluster, leader):
+    """The follower learns of the purge between its read and the delivery."""
+    async with replicated_stream(cluster) as client:
+        cluster.network.cut(FOLLOWER, *([CONTROLLER, LEADER] if leader == "cut" else [CONTROLLER]))
+        await remove(client, "purge", 2)
+        async with subscription(FOLLOWER, startPosition=api_pb2.EARLIEST, readISRReplica=True) as call:
+            await trio.sleep(0.1)
+            cluster.network.heal()
+            assert (await call.receive()).offset == 3
+
+
+@pytest.mark.parametrize("removal", ["purge", "skip"])
+@scenario
+async def test_removal_waits_only_briefly_for_a_server_that_is_down(cluster, removal):
+    async with replicated_stream(cluster, CURSORS_ON_CONTROLLER) as client:
+        await client.set_cursor(GROUP_CURSORS + "g", STREAM, 0, 0)
+        cluster.kill(FOLLOWER)
+        with within(3 if removal == "purge" else 5, "its lease expires"):  # a skip first asks it for offsets
+            await remove(client, removal, 1)
+        await servers.wait_isr(cluster, CONTROLLER, LEADER)
+        with within(1, "it is fenced, and has no lease"):
+            await remove(client, removal, 2)
 
 
 @pytest.mark.parametrize(("server", "replicas"), [(LEADER, 3), (FOLLOWER, 3), (FOLLOWER, 1)])

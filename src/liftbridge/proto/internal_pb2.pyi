@@ -1504,12 +1504,16 @@ class ErasureAnswer(_message.Message):
     def __init__(self, erased: bool = ..., hindrance: _Optional[str] = ..., confirmed: _Optional[int] = ...) -> None: ...
 
 class ErasureCount(_message.Message):
-    __slots__ = ("leads", "count")
+    __slots__ = ("leads", "count", "purged", "skips")
     LEADS_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
+    PURGED_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
     leads: bool
     count: int
-    def __init__(self, leads: bool = ..., count: _Optional[int] = ...) -> None: ...
+    purged: int
+    skips: _containers.RepeatedCompositeFieldContainer[SkippedMessage]
+    def __init__(self, leads: bool = ..., count: _Optional[int] = ..., purged: _Optional[int] = ..., skips: _Optional[_Iterable[_Union[SkippedMessage, _Mapping]]] = ...) -> None: ...
 
 class ExplainQuestion(_message.Message):
     __slots__ = ("stream_id", "partition", "offset")

@@ -205,7 +205,7 @@ class ApiService(BaseServerService):
             purger=self._purger,
             reports=self._reports,
             describer=self._describer,
-            groups=GroupAdmin(controller, cursors, listing, offsets, backlogs),
+            groups=GroupAdmin(controller, cursors, listing, offsets, backlogs, partitions.erasure_guard),
             readers=DescribeReadersHandler(cluster, listing, offsets, backlogs, queue_admin),
             restoring=RestoreHandler(services, stores, self._describer),
             erasing=self._erasing,

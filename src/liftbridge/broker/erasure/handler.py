@@ -188,7 +188,7 @@ class EraseHandler:
             former.update((broker, each) for broker, each in answered(answers).items() if not each.erased)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._guard.wait_hidden, stream, metadata)
+            nursery.start_soon(self._guard.wait_hidden, stream, [metadata.id])
             nursery.start_soon(ask_others)
             states = await self._states(stream, metadata, offsets, wait)
         if metadata.leader and states[metadata.leader].hindrance == _SILENT:

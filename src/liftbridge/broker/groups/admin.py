@@ -7,6 +7,7 @@ A reset or deletion is refused while the group has members, because they would o
 their own positions. The positions in a stream to which no member subscribes can be deleted at any time.
 
 A skip (`core/metadata/skips.py`) that the group has passed has no effect. The group's next skip removes it.
+When a skip returns, no replica delivers the message to the group (`partitions/reading/erasure_guard.py`).
 
 Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/test_group_admin.py,
 tests/virtual/test_virtual_group_operations.py.
@@ -22,6 +23,7 @@ from liftbridge.broker.cursors.listing import ClusterCursorLister
 from liftbridge.broker.cursors.store import NO_POSITION, CursorStore
 from liftbridge.broker.groups.backlogs import Backlog, BacklogLookup, ReaderPosition
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.reading.erasure_guard import ErasureGuard
 from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
 from liftbridge.broker.time_slices import in_slices
@@ -49,6 +51,7 @@ class GroupAdmin:
         listing: ClusterCursorLister,
         offsets: PartitionOffsetLookup,
         backlogs: BacklogLookup,
+        guard: ErasureGuard,
     ) -> None:
         self._controller = controller
         self._state = controller.state
@@ -56,6 +59,7 @@ class GroupAdmin:
         self._listing = listing
         self._offsets = offsets
         self._backlogs = backlogs
+        self._guard = guard
 
     # -- describing --------------------------------------------------------------------------------------
 
@@ -134,9 +138,11 @@ class GroupAdmin:
             self._controller, name, lambda at, offset: offset <= positions.get(at, NO_POSITION)
         )
         epoch = stream.partitions[number].leader_epoch
-        await self._controller.propose(
+        changed = await self._controller.propose(
             SkipMessageOperation(stream.name, stream.stream_id, name, number, request.offset, epoch)
         )
+        assert isinstance(changed, StreamRecord), changed
+        await self._guard.wait_hidden(changed, [number])
         return cluster_pb2.SkipMessageResponse(
             stream=stream.name, partition=number, offset=request.offset, consumer=owners_of(group).get(where)
         )

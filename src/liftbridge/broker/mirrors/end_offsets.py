@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partition_health import PartitionProblemCause
-from liftbridge.broker.partitions.readiness import about_partitions
+from liftbridge.broker.partitions.ready_request import about_partitions
 from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import PeerRequest

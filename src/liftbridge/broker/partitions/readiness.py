@@ -20,27 +20,14 @@ from functools import partial
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.partitions.ready_request import READY, about_partitions
 from liftbridge.broker.partitions.replicas import ReplicaManager
-from liftbridge.broker.requests import TEXT, PeerRequest
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
-from liftbridge.core.metadata.state import ClusterState
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.proto import internal_pb2
 
-# The answer has warnings for the user, one per line.
-READY = PeerRequest("partitions.settled", internal_pb2.AwaitPartitions, TEXT)
-
 logger = logging.getLogger("liftbridge.cluster")
-
-
-def about_partitions(
-    state: ClusterState, stream: StreamRecord, partition_ids: Iterable[int]
-) -> internal_pb2.AwaitPartitions:
-    """Return a question about partitions, whose receiver first applies the metadata that `state` has."""
-    return internal_pb2.AwaitPartitions(
-        stream_id=stream.stream_id.bytes, partitions=partition_ids, applied=state.applied_index
-    )
 
 
 class LeaderReadinessWaiter:

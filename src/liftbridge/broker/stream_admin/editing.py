@@ -16,7 +16,7 @@ from liftbridge.broker.config.partition_settings import partition_settings, stor
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.keys.keying import StreamKeying
 from liftbridge.broker.partitions.maintenance.service import MaintenanceService
-from liftbridge.broker.partitions.readiness import READY, about_partitions
+from liftbridge.broker.partitions.ready_request import READY, about_partitions
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.dead_letters import extend_retention, follow_durability
 from liftbridge.broker.requests import TEXT, PeerRequest

@@ -8,6 +8,7 @@ Invariants:
 - A purge removes only messages that were committed when it was requested.
 - A purge never splits an append.
 - Either all partitions of a request are purged or none.
+- When a call returns, no replica delivers the messages any more (`partitions/reading/erasure_guard.py`).
 
 Tests: tests/system/server/test_server_stream_changes.py.
 """
@@ -26,7 +27,7 @@ from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.broker.stream_admin.editing import APPLY_TIMEOUT, LEADER_TIMEOUT
+from liftbridge.broker.stream_admin.editing import LEADER_TIMEOUT
 from liftbridge.broker.stream_info.offsets import leader_unavailable
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
@@ -58,7 +59,7 @@ class StreamPurger:
         self._requests = services[ClusterService].cluster.requests
         self._replicas = services[PartitionService].replicas
         self._pausing = services[PartitionService].pausing
-        self._readiness = services[PartitionService].readiness
+        self._guard = services[PartitionService].erasure_guard
         self._requests.serve(PLAN_PURGE, self._answer_plan)
 
     async def purge(self, request: cluster_pb2.PurgeStreamRequest) -> Sequence[cluster_pb2.PurgedPartition]:
@@ -86,8 +87,7 @@ class StreamPurger:
                 PurgeStreamOperation(stream.name, stream.stream_id, purges)
             )
             assert isinstance(changed, StreamRecord), changed
-            with trio.move_on_after(APPLY_TIMEOUT):
-                await self._readiness.wait(changed, [])
+            await self._guard.wait_hidden(changed, [purge.partition for purge in purges])
         return [
             cluster_pb2.PurgedPartition(
                 partition=position.partition, first=position.before, removed=position.before - position.first

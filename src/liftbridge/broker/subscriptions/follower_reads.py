@@ -3,21 +3,19 @@
 `core/metadata/read_sources.py` orders the followers. The member of a `Consume` call reads from the first that
 confirms that it can serve it, on this server or through a forwarded subscription with `MEMBER_HEADER`.
 
-A purge or a skip does not wait for long for a follower, whose metadata may therefore lack it. The follower
-catches up with the controller before a member begins there, and again while the member reads a backlog.
+The follower catches up with the controller before a member begins there, so that it lacks no reset of the
+group's skips. From then on, `partitions/reading/erasure_guard.py` keeps it from delivering removed messages.
 
 Tests: tests/virtual/test_virtual_follower_reads.py, tests/virtual/test_virtual_zone_reads.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
-
 import trio
 
 from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.partitions.reading.availability import serves_member
+from liftbridge.broker.partitions.reading.erasure_guard import ErasureGuard
 from liftbridge.broker.partitions.reading.subscriptions import FOLLOWER_TIMEOUT
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replicas import ReplicaManager
@@ -25,9 +23,7 @@ from liftbridge.broker.requests import Codec, PeerRequest
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.read_sources import preferred_followers
-from liftbridge.net.rpc import EncodedGrpcMessages, rpc_error
 from liftbridge.proto.internal_pb2 import ReplicaPosition
-from liftbridge.protocol.reasons import Reason
 
 # Marks the subscription with which another server reads from a follower for a member.
 MEMBER_HEADER = "liftbridge-member-read"
@@ -35,17 +31,16 @@ MEMBER_HEADER = "liftbridge-member-read"
 SERVES_MEMBER = PeerRequest(
     "streams.serves_member", ReplicaPosition, Codec[bool](lambda yes: b"1" * yes, bool)
 )
-# A follower's metadata may be this old when it reads a backlog. A purge waits longer for a silent server.
-MAX_METADATA_AGE = 0.5
 
 
 class FollowerReads:
     """Finds followers for the readers of this server, and tells whether its own can serve a member."""
 
-    def __init__(self, cluster: ClusterMember, replicas: ReplicaManager) -> None:
+    def __init__(self, cluster: ClusterMember, replicas: ReplicaManager, guard: ErasureGuard) -> None:
         self._cluster = cluster
         self._controller = cluster.controller
         self._replicas = replicas
+        self._guard = guard
         cluster.requests.serve(SERVES_MEMBER, self._answer)
 
     def candidates(self, partition: PartitionRecord, source: str | None = None) -> list[str]:
@@ -76,22 +71,16 @@ class FollowerReads:
         """Return whether a follower can serve a member, and knows all erasures, purges and skips so far."""
         return serves_member(partition, next_offset) and await self._refresh_metadata()
 
-    async def check_metadata(self) -> None:
-        """Bring old metadata up to date before a backlog goes on. Raises UNAVAILABLE if that takes long."""
-        age = trio.current_time() - self._controller.refreshed_at
-        if age > MAX_METADATA_AGE and not await self._refresh_metadata():
-            raise rpc_error(
-                Reason.UNAVAILABLE, "this server cannot confirm that it knows all purges and skips"
-            )
+    async def confirm_removals(self, key: PartitionKey, *, follows: bool) -> None:
+        """Confirm that this server has missed no removal of records that it holds. Raises RpcFailedError.
 
-    async def checked(
-        self, responses: AsyncGenerator[EncodedGrpcMessages, None]
-    ) -> AsyncGenerator[EncodedGrpcMessages, None]:
-        """Yield the responses of a follower, and call `check_metadata` before each further read."""
-        async with aclosing(responses):
-            async for frames in responses:
-                yield frames
-                await self.check_metadata()
+        `follows` says that they come from a follower. Those of a leader need no controller, as it may go on
+        without one.
+        """
+        if follows:
+            await self._guard.confirm_metadata()
+        elif (partition := self._replicas.replica(key)) is not None and partition.serves_as_leader:
+            await self._guard.confirm(partition)
 
     async def _refresh_metadata(self) -> bool:
         with trio.move_on_after(FOLLOWER_TIMEOUT):

@@ -93,7 +93,7 @@ class SubscriptionHandler:
         self._pausing = services[PartitionService].pausing
         self._erasures = services[PartitionService].erasure_guard
         self._quotas = services[QuotaService]
-        self.followers = FollowerReads(services[ClusterService].cluster, self._replicas)
+        self.followers = FollowerReads(services[ClusterService].cluster, self._replicas, self._erasures)
         self._tasks = tasks
         self._lookup = lookup
         self._registry = registry
@@ -258,9 +258,6 @@ class SubscriptionHandler:
         responses = deliver(partition, subscription, delivery, values)
         if throttle is not None:
             responses = throttle.paced(responses)
-        if outlet is None and subscription.followed_epoch is not None:
-            # The member's server cannot know what this one has missed.
-            responses = self.followers.checked(responses)
         if message.consumer.groupId:
             responses = self._fences.hold(partition, message.consumer, responses)
         return responses

@@ -346,8 +346,8 @@ class PartitionFeed(PartitionFeedBase):
 
     async def _check_removals(self) -> None:
         """Raise UNAVAILABLE if records that were read ahead may have been erased, purged or skipped since."""
-        if self._follows:
-            await self._cluster.followers.check_metadata()
+        key = self._stream.stream_id, self._owned.partition
+        await self._cluster.followers.confirm_removals(key, follows=self._follows)
         if self.has_new_removals():
             raise rpc_error(Reason.UNAVAILABLE, "messages may have been removed, so they are read again")
 

@@ -1,25 +1,26 @@
-"""Keeps a server that has missed an erasure from delivering the erased messages.
+"""Keeps a server that has missed a removal from delivering the removed messages.
 
-A log hides what the local metadata lists as erased. A server that was stalled has old metadata, and cannot
-tell that by itself. It therefore delivers what it has read only while it has a recent proof:
+A removal is an erasure, a purge, or a skip for a group. Readers omit what the local metadata lists as
+removed. A server that was stalled has old metadata, and cannot tell that by itself. It therefore delivers
+what it has read only while it has a recent proof:
 
 | proof | valid for | used |
 |---|---|---|
 | its lease (`core/replication/lease.py`) | the lease | nearly always, and it costs nothing |
 | it has just caught up with the controller | `PROOF_SECONDS` | after a stall |
-| its leader knows of no further erasure | `PROOF_SECONDS` | by a follower that has no controller |
+| its leader knows of no further removal | `PROOF_SECONDS` | by a follower that has no controller |
 | it still leads (`availability.py`) | the lease | by a leader that has no controller |
 
-The other half is `wait_hidden`: an erasure returns only after each replica has applied it, or its proofs from
-before the erasure have expired. Commits deliver messages directly only under the first proof
-(`native/replication/delivery.pxi`).
+The other half is `wait_hidden`: a removal returns only after each server has applied it, or its proofs from
+before the removal have expired. That includes servers without a replica, which hold records for the members
+of groups. Commits deliver messages directly only under the first proof (`native/replication/delivery.pxi`).
 
 A leader of a release before 0.9.0 gives no proofs. Its followers deliver as they did with that release, so
 that a cluster without a controller stays readable during an upgrade.
 
 Invariant: a proof counts from the time of its request, so a stall while it is on its way voids it.
 
-Tests: tests/virtual/test_virtual_erasures.py.
+Tests: tests/virtual/test_virtual_erasures.py, tests/virtual/test_virtual_follower_reads.py.
 """
 
 from __future__ import annotations
@@ -30,12 +31,13 @@ import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.reading.availability import confirm_leader
+from liftbridge.broker.partitions.ready_request import READY, about_partitions
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.requests import NoResponse, PeerRequest
 from liftbridge.broker.requests.router import RequestRouter
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.erasures import revision
-from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
+from liftbridge.core.metadata.model import PartitionKey, SkippedMessage, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.net.rpc import rpc_error
@@ -70,7 +72,7 @@ class ErasureGuard:
     # -- for readers
 
     async def confirm(self, partition: PartitionReplica) -> None:
-        """Return when the replica hides all messages whose erasure has returned. Raises RpcFailedError."""
+        """Return when the replica hides all messages whose removal has returned. Raises RpcFailedError."""
         now = trio.current_time()
         if now < self._lease.until:
             return
@@ -82,8 +84,17 @@ class ErasureGuard:
             while not await self._prove(partition):
                 pass
             return
-        text = f"this server cannot confirm that it knows all erasures of {partition}; try again"
+        text = f"this server cannot confirm that it knows all removals from {partition}; try again"
         raise rpc_error(Reason.UNAVAILABLE, text)
+
+    async def confirm_metadata(self) -> None:
+        """Return when the local metadata has all removals that have returned. Raises RpcFailedError."""
+        if trio.current_time() < self._lease.until:
+            return
+        with trio.move_on_after(PROOF_SECONDS):
+            await self._controller.wait_current()
+            return
+        raise rpc_error(Reason.UNAVAILABLE, "this server cannot confirm that it knows all removals")
 
     async def _prove(self, partition: PartitionReplica) -> bool:
         """Ask the controller and the leader at once. This fails only after `PROOF_SECONDS`."""
@@ -91,12 +102,14 @@ class ErasureGuard:
 
         async def ask_leader() -> None:
             leader = partition.metadata.leader
-            question = _question(partition.stream, partition.metadata, 0)
+            question = internal_pb2.ErasureQuestion(
+                stream_id=partition.stream.stream_id.bytes, partition=partition.metadata.id
+            )
             answer = await self._requests.ask(leader, ERASURE_COUNT, question)
             if isinstance(answer, NoResponse):
                 is_proof = answer.declined and self._is_older(leader)
             else:
-                is_proof = answer.leads and answer.count <= revision(partition.metadata.erasures)
+                is_proof = answer.leads and _knows_all(partition, answer)
             if is_proof:
                 nursery.cancel_scope.cancel()
 
@@ -113,42 +126,66 @@ class ErasureGuard:
         return record is not None and record.feature_level < FeatureLevel.ERASURE_HISTORY
 
     async def _answer(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasureCount:
-        await self._controller.consensus.wait_applied(question.applied)
         partition = self._replica((decode_stream_id(question.stream_id), question.partition))
         if partition is None:
             return internal_pb2.ErasureCount()
         is_followed = self._lease.is_valid(trio.current_time(), [partition.replica_log.followed_at])
         return internal_pb2.ErasureCount(
-            leads=partition.serves_as_leader and is_followed, count=revision(partition.metadata.erasures)
+            leads=partition.serves_as_leader and is_followed,
+            count=revision(partition.metadata.erasures),
+            purged=partition.metadata.purged,
+            skips=[
+                internal_pb2.SkippedMessage(**skip._asdict())
+                for skip in partition.stream.skips
+                if skip.partition == question.partition
+            ],
         )
 
-    # -- for erasures
+    # -- for removals
 
-    async def wait_hidden(self, stream: StreamRecord, metadata: PartitionRecord) -> None:
-        """Wait until no replica delivers a message that the local metadata lists as erased."""
-        question = _question(stream, metadata, self._controller.state.applied_index)
-        # The leader comes first, because it gives proofs until it has applied the erasure.
-        await self._outwait(filter(None, [metadata.leader]), question)
-        await self._outwait((each for each in metadata.replicas if each != metadata.leader), question)
-
-    async def _outwait(self, brokers: Iterable[str], question: internal_pb2.ErasureQuestion) -> None:
-        """Wait until each broker has answered, or the proofs that it has now have expired."""
-        registry = self._controller.state.registry
-        began = trio.current_time()
+    async def wait_hidden(self, stream: StreamRecord, partition_ids: Iterable[int]) -> None:
+        """Wait until no server delivers what the local metadata lists as removed from these partitions."""
+        state = self._controller.state
+        partitions = [stream.partitions[number] for number in partition_ids]
+        leaders = {partition.leader for partition in partitions if partition.leader}
+        followers = {
+            each for partition in partitions for each in partition.replicas if each != partition.leader
+        }
+        # A broker is fenced only after its lease has expired, and any later lease includes the removal.
+        leased = set(filter(state.registry.alive, state.brokers))
+        leases_end = trio.current_time() + _DRIFT_FACTOR * self._timeouts.lease
+        question = about_partitions(state, stream, [])  # servers of earlier releases answer this one too
+        applied: set[str] = set()
 
         async def outwait(broker: str) -> None:
-            # A broker is fenced only after its lease has expired.
-            seconds = _DRIFT_FACTOR * (self._timeouts.lease if registry.alive(broker) else PROOF_SECONDS)
-            answer = await self._requests.ask(broker, ERASURE_COUNT, question, seconds)
-            if isinstance(answer, NoResponse) and not answer.declined:  # older versions need no proofs
-                await trio.sleep_until(began + seconds)
+            """Wait until a broker has applied the removal, or the proofs that it has now have expired."""
+            expiry = trio.current_time() + _DRIFT_FACTOR * PROOF_SECONDS
+            if broker in leased:
+                expiry = max(expiry, leases_end)
+            answer = await self._requests.ask(broker, READY, question, expiry - trio.current_time())
+            if isinstance(answer, NoResponse) and not answer.declined:  # it serves nobody while it starts
+                await trio.sleep_until(expiry)
+            else:
+                applied.add(broker)
 
-        async with trio.open_nursery() as nursery:
-            for broker in brokers:
-                nursery.start_soon(outwait, broker)
+        async def outwait_all(brokers: set[str]) -> None:
+            async with trio.open_nursery() as nursery:
+                for broker in sorted(brokers):
+                    nursery.start_soon(outwait, broker)
+
+        # The leaders come first, because they give proofs until they have applied the removal.
+        await outwait_all(leaders)
+        await outwait_all((followers | (leased - leaders)) - applied)
 
 
-def _question(stream: StreamRecord, metadata: PartitionRecord, applied: int) -> internal_pb2.ErasureQuestion:
-    return internal_pb2.ErasureQuestion(
-        stream_id=stream.stream_id.bytes, partition=metadata.id, applied=applied
+def _knows_all(partition: PartitionReplica, removals: internal_pb2.ErasureCount) -> bool:
+    """Return whether a replica has applied the removals that its leader reports."""
+    skips = {
+        SkippedMessage(skip.group_id, skip.partition, skip.offset, skip.leader_epoch)
+        for skip in removals.skips
+    }
+    return (
+        removals.count <= revision(partition.metadata.erasures)
+        and removals.purged <= partition.metadata.purged
+        and skips.issubset(partition.stream.skips)
     )

@@ -123,7 +123,7 @@ class Delivery:
         outlet: sends newly committed messages directly while the subscription's task sleeps.
         cache: the reads that the subscribers of this server share.
         tasks: for the timers of reports.
-        erasures: confirms that this server has missed no erasure.
+        erasures: confirms that this server has missed no erasure, purge or skip.
         deferred: where the reader of a group member waits for a moment if its window is full.
     """
 
@@ -234,6 +234,8 @@ async def forward(
         first = offset
         limit = limit if end is None else min(limit, end)
         messages, offset = await read(partition, first, limit, scan, delivery)
+        if offset == first:
+            continue
         offset = offset if skip is None else min(offset, skip)
         check_deletions(partition, subscription.reader, first)
         _check_follower(partition, subscription, first)
@@ -345,19 +347,21 @@ async def read_messages(
 ) -> tuple[EncodedGrpcMessages, int]:
     """Return the next response of a subscription, and the offset at which to continue.
 
+    If a removal overtakes the read, the response is empty and the offset unchanged.
+
     The filter must not change until the response is sent, because it may have to be read again.
     """
     framing = delivery.framing
     read = partial(read_batch, partition, offset, bound, scan, reverse=reverse, framing=framing)
-    applied = None
-    while applied is not partition.metadata.erasures:  # an erasure has overtaken the read
-        applied = partition.metadata.erasures
-        if scan is None and not reverse and _shareable(partition, offset):
-            content = partition.replica_log.log_version, framing
-            data, next_offset = await delivery.cache.read(content, offset, bound, read)
-        else:
-            data, next_offset = await read()
-        await delivery.erasures.confirm(partition)
+    removals = _removals(partition)
+    if scan is None and not reverse and _shareable(partition, offset):
+        content = partition.replica_log.log_version, framing
+        data, next_offset = await delivery.cache.read(content, offset, bound, read)
+    else:
+        data, next_offset = await read()
+    await delivery.erasures.confirm(partition)
+    if removals != _removals(partition):
+        return EncodedGrpcMessages(b""), offset
     start = offset if scan is None else scan.search.read_from
     end = max(bound, next_offset + 1) if reverse else min(bound, next_offset)
 
@@ -368,6 +372,11 @@ async def read_messages(
         return read_frames(start, end, framing, 2 * READ_BYTES, nowait, None if scan is None else scan.only)
 
     return EncodedGrpcMessages(data, partial(reread, read_same_offsets, scan)), next_offset
+
+
+def _removals(partition: PartitionReplica) -> object:
+    """Return a value that changes with each erasure, purge and skip."""
+    return partition.metadata.erasures, partition.metadata.purged, partition.stream.skips
 
 
 async def reread(read: Callable[..., Read], scan: FilteredScan | None = None) -> bytes:
