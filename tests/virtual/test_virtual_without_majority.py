@@ -2,11 +2,14 @@
 
 import pytest
 import trio
-from virtual_cluster import raw_rpc
+from virtual_cluster import raw_rpc, servers
+from virtual_cluster.commands import run_command
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import KEY, STREAM, move, numbers, prepare, publish, read_all, within
 
+from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.client import AckPolicy
+from liftbridge.core.metadata.brokers import BrokerState
 
 
 async def assert_serves(cluster, leader, subscriptions):
@@ -73,3 +76,21 @@ async def test_single_server_keeps_its_subscribers_and_goes_on(cluster, fault):
         end()
         await trio.sleep(5)
         await assert_serves(cluster, "s1", [call])
+
+
+@scenario
+async def test_status_without_controller_calls_no_restarted_server_drained(cluster):
+    await servers.form_quiet(cluster)
+    await prepare(cluster, "s3")
+    cluster.stop("s3")
+    with cluster.inside("s1") as services:
+        state = services[ClusterService].controller.state
+    while state.brokers["s3"].state is not BrokerState.DRAINING:
+        await trio.sleep(0.0005)
+    cluster.kill("s2", "s3")
+    await trio.sleep(5)
+    cluster.network.cut("s1", "s3")
+    cluster.start("s3")
+    await trio.sleep(5)
+    said = await run_command("cluster status", *cluster.addresses("s1"), expect=10)
+    assert "there is no controller" in said and "drained" not in said, said

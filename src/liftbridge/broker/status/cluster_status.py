@@ -99,7 +99,7 @@ async def describe_cluster(
             addresses=broker.addresses,
             rack=broker.zone,
             machine=broker.machine,
-            state=status_state(broker.health),
+            state=status_state(broker.health, has_controller=controller_node is not None),
             impairment=impairment_label(broker.impairment) if broker.alive else "",
             epoch=broker.epoch,
             replicas=held[broker.id],

@@ -6,8 +6,10 @@ Each is derived here from its one name in the code (`core/metadata/health.py`). 
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from liftbridge.core.metadata.broker_operations import Impairment
-from liftbridge.core.metadata.health import HealthState, ServerHealth
+from liftbridge.core.metadata.health import HealthState, ServerHealth, ShutdownPhase
 from liftbridge.proto import cluster_pb2
 
 # The cause of the problem that a slow server reports in the status.
@@ -21,8 +23,11 @@ _STATUS_STATES = {
 }
 
 
-def status_state(health: ServerHealth) -> cluster_pb2.BrokerState:
+def status_state(health: ServerHealth, *, has_controller: bool) -> cluster_pb2.BrokerState:
     """Return the state with which the status lists a server. It has no value for an impaired one."""
+    if health.shutdown is ShutdownPhase.LEAVING and not has_controller:
+        # Only a controller records the end of a stop, so the server may long have exited or restarted.
+        health = replace(health, is_down=True)
     listed = (_STATUS_STATES[state] for state in health.states if state in _STATUS_STATES)
     return next(listed, cluster_pb2.ACTIVE)
 
