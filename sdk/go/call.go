@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"sync/atomic"
@@ -24,6 +25,8 @@ const (
 	maxRefusals = 16
 	// maxSilence allows for a member's heartbeats, which come every 5 s, and leaves time to continue within 15 s.
 	maxSilence = 9 * time.Second
+	// slowLinkAfter is the number of silent calls in a row after which the link may be too slow for a large message.
+	slowLinkAfter = 2
 	// warningInterval is how often a cause of retries is logged while it lasts.
 	warningInterval = 30 * time.Second
 )
@@ -111,11 +114,11 @@ func (c *Client) persist(ctx context.Context, plan plan, attempt func(*call) err
 				address = leader
 			}
 		}
-		conn, err := c.acquire(address)
+		conn, err := c.acquire(address, silences >= slowLinkAfter)
 		if err != nil {
 			return err
 		}
-		began, call := time.Now(), newCall(ctx, conn, cmp.Or(plan.silence, maxSilence), silences)
+		began, call := time.Now(), newCall(ctx, conn, cmp.Or(plan.silence, maxSilence))
 		err = attempt(call)
 		call.cancel(nil)
 		call.watchdog.Stop()
@@ -125,16 +128,14 @@ func (c *Client) persist(ctx context.Context, plan plan, attempt func(*call) err
 		} else if err == nil || ctx.Err() != nil {
 			break
 		}
-		if call.responses.Load() > 0 {
+		if call.answered.Load() {
 			retries.refusals = 0
 			if time.Since(began) > maxDelay {
 				retries.delay = 0
 			}
 		}
-		if call.established() {
+		if silences++; err != errSilent {
 			silences = 0
-		} else if err == errSilent {
-			silences++
 		}
 		if !retries.allow(err) && !slices.ContainsFunc(plan.alsoRetry, func(r Reason) bool { return errors.Is(err, r) }) {
 			return err
@@ -156,35 +157,30 @@ var errSilent error = newError(ReasonDeadlineExceeded, "the server has stopped r
 // A call is one attempt. Its context does not end with that of persist, so that it can finish in an orderly way.
 type call struct {
 	grpc.ClientStream
-	conn      *connection
-	ctx       context.Context
-	cancel    context.CancelCauseFunc
-	watchdog  *time.Timer
-	silence   time.Duration
-	silences  int // earlier attempts in a row that fell silent before they were established
-	responses atomic.Int64
-	preamble  int64 // the responses that every attempt repeats, such as a member's assignments
+	conn     *connection
+	ctx      context.Context
+	cancel   context.CancelCauseFunc
+	watchdog *time.Timer
+	silence  time.Duration
+	answered atomic.Bool
 }
 
-func newCall(ctx context.Context, conn *connection, silence time.Duration, silences int) *call {
-	c := &call{conn: conn, silence: silence, silences: silences}
+func newCall(ctx context.Context, conn *connection, silence time.Duration) *call {
+	c := &call{conn: conn, silence: silence}
 	c.ctx, c.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
-	c.watchdog = time.AfterFunc(silence, func() { c.cancel(errSilent) })
+	c.watchdog = time.AfterFunc(math.MaxInt64, func() {
+		if arrived := conn.arrived.Load(); arrived != nil && time.Since(*arrived) < silence {
+			c.watchdog.Reset(silence - time.Since(*arrived))
+		} else {
+			c.cancel(errSilent)
+		}
+	})
+	c.expect()
 	return c
 }
 
-// established reports whether more than one response has followed the preamble. The first may only confirm the call.
-func (c *call) established() bool { return c.responses.Load() > c.preamble+1 }
-
-// expect cancels the call if the server stays silent. On a narrow link, every attempt could run out of time in its
-// first large message, so the limit grows from the third attempt on.
-func (c *call) expect() {
-	limit := c.silence
-	if !c.established() {
-		limit <<= min(max(c.silences-1, 0), 3)
-	}
-	c.watchdog.Reset(limit)
-}
+// expect cancels the call if the server stays silent.
+func (c *call) expect() { c.watchdog.Reset(c.silence) }
 
 // relax suspends the watchdog while the server owes no response.
 func (c *call) relax() { c.watchdog.Stop() }
@@ -206,7 +202,7 @@ var errEnded error = newError(ReasonUnavailable, "the server has ended the call"
 func (c *call) receive(response any) error {
 	switch err := c.RecvMsg(response); err {
 	case nil:
-		c.responses.Add(1)
+		c.answered.Store(true)
 		return nil
 	case io.EOF:
 		return errEnded

@@ -36,7 +36,8 @@ const (
 	connectTimeout     = 3 * time.Second // a frozen server accepts TCP connections, but completes no handshake
 	lookupTimeout      = 2 * time.Second
 	maxResponseBytes   = 72 << 20
-	callsPerConnection = 90 // HAProxy allows 100, and lets further ones wait forever
+	minDataBytes       = 256 // more than the pings that a proxy answers itself
+	callsPerConnection = 90  // HAProxy allows 100, and lets further ones wait forever
 )
 
 // Config describes how to reach a cluster. Only Addresses is required.
@@ -56,6 +57,7 @@ type Config struct {
 // A Client holds the connections to a cluster. It is safe for concurrent use.
 type Client struct {
 	addresses []string
+	transport credentials.TransportCredentials
 	options   []grpc.DialOption
 	log       *slog.Logger
 	current   atomic.Uint32 // the turn of the address that the stubs use
@@ -71,6 +73,7 @@ type Client struct {
 type connection struct {
 	*grpc.ClientConn
 	address string
+	arrived atomic.Pointer[time.Time] // when data last came; only an exclusive connection records that
 	// Client.mu guards these.
 	calls   int
 	retired bool
@@ -86,7 +89,6 @@ func NewClient(config Config) (*Client, error) {
 		transport = credentials.NewTLS(config.TLS)
 	}
 	options := []grpc.DialOption{
-		grpc.WithTransportCredentials(transport),
 		// On a narrow link, a ping waits behind a batch, so its timeout is long. Calls notice silence by themselves.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: time.Minute}),
 		grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: connectTimeout,
@@ -103,11 +105,11 @@ func NewClient(config Config) (*Client, error) {
 		}
 		options = append(options, grpc.WithPerRPCCredentials(bearer(config.Token)))
 	}
-	c := &Client{addresses: slices.Clone(config.Addresses), options: append(options, config.DialOptions...),
-		log: cmp.Or(config.Logger, slog.Default())}
+	c := &Client{addresses: slices.Clone(config.Addresses), transport: transport,
+		options: append(options, config.DialOptions...), log: cmp.Or(config.Logger, slog.Default())}
 	c.current.Store(otherTurns.next())
 	for _, address := range c.addresses { // reports an invalid address now
-		conn, err := c.acquire(address)
+		conn, err := c.acquire(address, false)
 		if err != nil {
 			return nil, errors.Join(err, c.Close())
 		}
@@ -128,23 +130,29 @@ func (c *Client) Close() (err error) {
 	return err
 }
 
-func (c *Client) acquire(address string) (*connection, error) {
+// acquire returns a connection for a call. On an exclusive one, each part of a response shows that the server is alive.
+// On a shared one, a proxy could have got the data from another server.
+func (c *Client) acquire(address string, exclusive bool) (*connection, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closed {
 		return nil, ErrClosed
 	}
 	for _, conn := range c.connections {
-		if conn.address == address && !conn.retired && conn.calls < callsPerConnection {
+		if !exclusive && conn.address == address && !conn.retired && conn.calls < callsPerConnection {
 			conn.calls++
 			return conn, nil
 		}
 	}
-	opened, err := grpc.NewClient(address, c.options...)
+	conn, transport := &connection{address: address, calls: 1, retired: exclusive}, c.transport
+	if exclusive {
+		transport = watchedTransport{transport, conn}
+	}
+	opened, err := grpc.NewClient(address, append([]grpc.DialOption{grpc.WithTransportCredentials(transport)}, c.options...)...)
 	if err != nil {
 		return nil, fmt.Errorf("liftbridge: %w", err)
 	}
-	conn := &connection{ClientConn: opened, address: address, calls: 1}
+	conn.ClientConn = opened
 	c.connections = append(c.connections, conn)
 	return conn, nil
 }
@@ -162,6 +170,29 @@ func (c *Client) release(conn *connection, silent bool) {
 }
 
 func (c *Client) address(turn uint32) string { return c.addresses[turn%uint32(len(c.addresses))] }
+
+// watchedTransport records when data arrives, because gRPC reports only whole responses.
+type watchedTransport struct {
+	credentials.TransportCredentials
+	owner *connection
+}
+
+func (t watchedTransport) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	return t.TransportCredentials.ClientHandshake(ctx, authority, watchedSocket{raw, t.owner})
+}
+
+type watchedSocket struct {
+	net.Conn
+	owner *connection
+}
+
+func (s watchedSocket) Read(buffer []byte) (int, error) {
+	n, err := s.Conn.Read(buffer)
+	if now := time.Now(); n >= minDataBytes {
+		s.owner.arrived.Store(&now)
+	}
+	return n, err
+}
 
 type bearer func(context.Context) (string, error)
 
@@ -186,7 +217,7 @@ type stubs struct{ *Client }
 
 func (s stubs) use(call func(*connection) error) error {
 	turn := s.current.Load()
-	conn, err := s.acquire(s.address(turn))
+	conn, err := s.acquire(s.address(turn), false)
 	if err != nil {
 		return err
 	}
@@ -277,7 +308,7 @@ func (c *Client) leadersOf(ctx context.Context, address, stream string) map[int3
 	if c.leaders.stream == stream && time.Now().Before(c.leaders.expires) {
 		return c.leaders.addresses
 	}
-	conn, err := c.acquire(address)
+	conn, err := c.acquire(address, false)
 	if err != nil {
 		return nil
 	}

@@ -32,6 +32,7 @@ type script struct {
 	calls     atomic.Int32
 	dials     atomic.Int32
 	down      atomic.Bool // connecting fails
+	slow      bool        // the client receives 10 kB a second
 	publish   func(int32, pb.API_PublishBatchesServer) error
 	subscribe func(int32, *pb.SubscribeRequest, pb.API_SubscribeBatchesServer) error
 	consume   func(int32, pb.API_ConsumeServer) error
@@ -52,24 +53,40 @@ func (s *script) FetchMetadata(context.Context, *pb.FetchMetadataRequest) (*pb.F
 	return &pb.FetchMetadataResponse{}, nil
 }
 
+func (s *script) FetchPartitionMetadata(context.Context, *pb.FetchPartitionMetadataRequest) (*pb.FetchPartitionMetadataResponse, error) {
+	return &pb.FetchPartitionMetadataResponse{Metadata: &pb.PartitionMetadata{HighWatermark: 9, NewestOffset: 9}}, nil
+}
+
 func (s *script) run(t *testing.T, test func(*testing.T, *Client)) {
 	synctest.Test(t, func(t *testing.T) {
 		listener, server := bufconn.Listen(1<<20), grpc.NewServer()
 		pb.RegisterAPIServer(server, s)
 		pb.RegisterQueueServer(server, s)
 		go server.Serve(listener)
+		defer time.Sleep(time.Minute) // for a slowConn to notice its end
 		defer server.Stop()
 		dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			if s.dials.Add(1); s.down.Load() {
 				return nil, errors.New("the server is down")
 			}
-			return listener.DialContext(ctx)
+			conn, err := listener.DialContext(ctx)
+			if s.slow {
+				conn = slowConn{conn}
+			}
+			return conn, err
 		})
 		client := must(NewClient(Config{Addresses: []string{"passthrough:///memory"}, DialOptions: []grpc.DialOption{dial},
 			Logger: slog.New(slog.DiscardHandler)}))
 		defer client.Close()
 		test(t, client)
 	})
+}
+
+type slowConn struct{ net.Conn }
+
+func (c slowConn) Read(buffer []byte) (int, error) {
+	time.Sleep(100 * time.Millisecond)
+	return c.Conn.Read(buffer[:min(len(buffer), 1000)])
 }
 
 func hang(call grpc.ServerStream) error { <-call.Context().Done(); return nil }
@@ -466,15 +483,8 @@ func TestStoppingWorkerReleasesLateJobsAndReportsAPanic(t *testing.T) {
 }
 
 func TestMemberGetsARecordThatTakesLongToArrive(t *testing.T) {
-	s := &script{consume: func(_ int32, call pb.API_ConsumeServer) error {
-		for id := range uint64(3) {
-			call.Send(&pb.ConsumeResponse{Id: id + 1, Kind: pb.ConsumeResponse_ASSIGNED})
-		}
-		select {
-		case <-time.After(maxSilence + time.Second):
-			call.Send(&pb.ConsumeResponse{Id: 4, Records: []*pb.Record{{}}})
-		case <-call.Context().Done():
-		}
+	s := &script{slow: true, consume: func(_ int32, call pb.API_ConsumeServer) error {
+		call.Send(&pb.ConsumeResponse{Id: 1, Records: []*pb.Record{{Value: make([]byte, 300_000)}}})
 		return hang(call)
 	}}
 	s.run(t, func(t *testing.T, client *Client) {
@@ -482,6 +492,39 @@ func TestMemberGetsARecordThatTakesLongToArrive(t *testing.T) {
 		defer cancel()
 		arrived := errors.New("arrived")
 		equal(t, client.Consume(ctx, Member{Group: "g", Streams: []string{"s"}}, func(Batch) error { return arrived }), "arrived")
+	})
+}
+
+func TestEachOfManySilentServersIsLeftInTime(t *testing.T) {
+	s := &script{
+		publish: func(_ int32, call pb.API_PublishBatchesServer) error {
+			defer within(t, 10*time.Second, time.Now())
+			return hang(call)
+		},
+		consume: func(_ int32, call pb.API_ConsumeServer) error {
+			defer within(t, 10*time.Second, time.Now())
+			must(call.Recv())
+			_, err := call.Recv() // until the member gives up or leaves
+			return err
+		}}
+	s.run(t, func(t *testing.T, client *Client) {
+		producer := must(client.NewProducer(ProducerConfig{Stream: "s"}))
+		for range 20 {
+			must(0, producer.Produce(t.Context(), Message{Value: make([]byte, 50_000)}, nil))
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		must(0, client.Consume(ctx, Member{Group: "g", Streams: []string{"s"}}, nil))
+		equal(t, errors.Is(producer.Close(ctx), ReasonOutcomeUnknown), "true")
+	})
+}
+
+func TestLargeMessageGetsTimeForASlowUpload(t *testing.T) {
+	s := &script{publish: func(_ int32, call pb.API_PublishBatchesServer) error { return answer(call, 30*time.Second, accept) }}
+	s.run(t, func(t *testing.T, client *Client) {
+		producer := must(client.NewProducer(ProducerConfig{Stream: "s"}))
+		must(0, producer.Produce(t.Context(), Message{Value: make([]byte, 500_000)}, nil))
+		must(0, producer.Close(t.Context()))
 	})
 }
 

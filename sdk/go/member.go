@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"strings"
 	"time"
 
@@ -12,6 +13,9 @@ import (
 
 // commitInterval is how long a commit may wait, so that it also covers the responses that have already arrived.
 const commitInterval = 5 * time.Millisecond
+
+// maxLateJoins limits how often a member with a fixed id takes that back, because a duplicate may have it instead.
+const maxLateJoins = 3
 
 // A Member describes a member of a consumer group. Group and Streams are required. A new group begins at the oldest
 // message.
@@ -48,6 +52,7 @@ func (c *Client) Consume(ctx context.Context, m Member, handle func(Batch) error
 	if m.ID == "" {
 		plan.alsoRetry = append(plan.alsoRetry, ReasonMemberReplaced)
 	}
+	var lateJoins int // of abandoned calls, which a frozen server reads when it continues
 	return c.persist(ctx, plan, func(call *call) error {
 		if err := call.open(pb.API_Consume_FullMethodName, responseCompression(m.Compress)); err != nil {
 			return err
@@ -55,7 +60,14 @@ func (c *Client) Consume(ctx context.Context, m Member, handle func(Batch) error
 		call.send(&pb.ConsumeRequest{Open: open})
 		s := &membership{Member: m, client: c, call: call, handle: handle, responses: make(chan []byte, 1024)}
 		go s.receive()
-		return s.run(ctx)
+		err := s.run(ctx)
+		if err == errSilent && !call.answered.Load() {
+			lateJoins = min(lateJoins+1, maxLateJoins)
+		} else if lateJoins > 0 && errors.Is(err, ReasonMemberReplaced) {
+			lateJoins--
+			return newError(ReasonAborted, "a call that this member has abandoned may have taken its id")
+		}
+		return err
 	})
 }
 
@@ -117,9 +129,6 @@ func (s *membership) run(ctx context.Context) error {
 
 func (s *membership) process(d *delivery) error {
 	var starts []*pb.PartitionStart
-	if d.kind == pb.ConsumeResponse_ASSIGNED {
-		s.call.preamble++
-	}
 	switch {
 	case len(d.Records) > 0:
 		if err := s.handle(d.Batch); err != nil {

@@ -31,6 +31,8 @@ const (
 	maxRequestBytes    = 768 << 10
 	maxRequestMessages = 10_000
 	maxInFlight        = 64
+	// resendBytes is the size of the requests after a silent call, so that a slow link delivers each of them in time.
+	resendBytes = 64 << 10
 	// linger is how long a request gathers messages while others are in flight. A server's cost is mostly for each
 	// request and partition, so few large requests are much cheaper than many small ones.
 	linger = 20 * time.Millisecond
@@ -77,6 +79,7 @@ type Producer struct {
 	closed        bool
 	inFlight      int      // requests that the current call has not answered, even if they have timed out
 	lastFailure   error    // of the last call, unless a response has arrived since
+	silences      int      // calls that have fallen silent since the last response
 	unheard       failures // since the last Flush
 }
 
@@ -422,6 +425,10 @@ func (p *Producer) attempt(ctx context.Context, c *call) (err error) {
 		p.queue[len(p.queue)-1].seal()
 	}
 	p.lastFailure = err
+	if err == errSilent {
+		p.silences++
+		p.splitAll(resendBytes)
+	}
 	if p.oldestUnanswered() == nil {
 		return nil
 	}
@@ -462,7 +469,7 @@ func (p *Producer) nextRequest(c *call) (mem.BufferSlice, time.Duration) {
 		} else if p.inFlight >= maxInFlight {
 			break
 		} else if p.inFlight == 0 {
-			c.expect()
+			c.watchdog.Reset(p.patience(r))
 		} else if wait := linger - time.Since(r.created); wait > 0 && r.open != nil && r.number >= p.flushUntil {
 			return nil, wait
 		}
@@ -475,6 +482,15 @@ func (p *Producer) nextRequest(c *call) (mem.BufferSlice, time.Duration) {
 		c.relax()
 	}
 	return nil, 0
+}
+
+// patience returns how long the first response may take. A client cannot see the progress of an upload, so a message
+// that is too large to split gets more time if the link may be slow.
+func (p *Producer) patience(first *request) time.Duration {
+	if p.silences < slowLinkAfter || len(first.callbacks) > 1 || first.size <= resendBytes {
+		return maxSilence
+	}
+	return maxSilence << min(p.silences-1, 3)
 }
 
 func (p *Producer) encode(r *request) mem.BufferSlice {
@@ -501,7 +517,7 @@ func (p *Producer) receive(c *call) error {
 		}
 		number, err := strconv.ParseUint(response.CorrelationId, 10, 64)
 		p.mu.Lock()
-		p.lastFailure = nil
+		p.lastFailure, p.silences = nil, 0
 		if err == nil && response.Delay == nil {
 			p.inFlight--
 			compare := func(r *request, number uint64) int { return cmp.Compare(r.number, number) }
@@ -534,17 +550,21 @@ func (p *Producer) shrink(err error) bool {
 		p.requestBytes = min(p.requestBytes, largest.size/2)
 	}
 	p.largestSent = 0
+	p.splitAll(p.requestBytes)
+	return true
+}
+
+func (p *Producer) splitAll(limit int) {
 	var queue []*request
 	for _, r := range p.queue {
 		r.sentIn = nil
-		if r.settled() || r.size <= p.requestBytes || len(r.callbacks) == 1 {
+		if r.settled() || r.size <= limit || len(r.callbacks) == 1 {
 			queue = append(queue, r)
 		} else {
-			queue = append(queue, r.split(p.requestBytes)...)
+			queue = append(queue, r.split(limit)...)
 		}
 	}
 	p.queue = queue
-	return true
 }
 
 func (r *request) split(limit int) (parts []*request) {

@@ -2,6 +2,7 @@ package liftbridge
 
 import (
 	"context"
+	"fmt"
 
 	"liftbridge.invalid/sdk/pb"
 )
@@ -18,7 +19,7 @@ func Earliest() Position { return Position{} }
 // NewOnly is the position after the newest message.
 func NewOnly() Position { return Position{newOnly: true} }
 
-// AtOffset is the position of a message, or the nearest end of the log if that does not have the offset.
+// AtOffset is the position of a message, or the nearest end of the log, with a warning, if that lacks the offset.
 func AtOffset(offset int64) Position { return Position{offset: offset} }
 
 // A Subscription describes a reader of one partition.
@@ -41,18 +42,25 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription, handle func(Batc
 		"liftbridge-heartbeat", "3000", "liftbridge-delays", "1", "liftbridge-gaps", "1")
 	next, log := s.Start, c.log
 	var readerState string // lets the next server tell whether the offsets still mean the same messages
+	// The end of the log moves, so a later call could not find a start there or beyond it again.
+	mayMove := next.newOnly || next.offset > 0
 	var d delivery
 	return c.persist(ctx, plan, func(c *call) error {
 		defer context.AfterFunc(ctx, func() { c.cancel(nil) })()
-		if next.newOnly { // the end of the log moves, so a later call could not find this position again
-			var found pb.FetchPartitionMetadataResponse
-			request := &pb.FetchPartitionMetadataRequest{Stream: s.Stream, Partition: s.Partition}
-			if err := c.ask(pb.API_FetchPartitionMetadata_FullMethodName, nil, request); err != nil {
-				return err
-			} else if err = c.receive(&found); err != nil {
+		if mayMove {
+			found, err := c.describe(s.Stream, s.Partition)
+			if err != nil {
 				return err
 			}
-			next = AtOffset(found.Metadata.GetNewestOffset() + 1)
+			end := found.GetHighWatermark() + 1 // a failover can give the offsets of uncommitted messages to new ones
+			if next.newOnly {
+				next = AtOffset(end)
+			} else if next.offset > max(end, found.GetNewestOffset()+1) {
+				log.Warn("liftbridge: the start is beyond the end of the log, so reading begins at the end",
+					"stream", s.Stream, "partition", s.Partition, "start", next.offset, "end", end)
+				next = AtOffset(end)
+			}
+			mayMove = false
 		}
 		request := &pb.SubscribeRequest{Stream: s.Stream, Partition: s.Partition, Headers: s.Headers,
 			StartPosition: pb.StartPosition_OFFSET, StartOffset: next.offset, ReaderState: readerState}
@@ -85,6 +93,25 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription, handle func(Batc
 		}
 		return nil
 	})
+}
+
+// describe asks the leader of a partition. A paused one has no leader, so waiting for that would hide the pause.
+func (c *call) describe(stream string, partition int32) (*pb.PartitionMetadata, error) {
+	var known pb.FetchMetadataResponse
+	if err := c.ask(pb.API_FetchMetadata_FullMethodName, nil, &pb.FetchMetadataRequest{Streams: []string{stream}}); err != nil {
+		return nil, err
+	} else if err = c.receive(&known); err != nil {
+		return nil, err
+	} else if streams := known.StreamMetadata; len(streams) > 0 && streams[0].Partitions[partition].GetPaused() {
+		return nil, newError(ReasonPartitionPaused, fmt.Sprintf("partition %d of stream %q is paused", partition, stream))
+	}
+	var found pb.FetchPartitionMetadataResponse
+	request := &pb.FetchPartitionMetadataRequest{Stream: stream, Partition: partition}
+	err := c.ask(pb.API_FetchPartitionMetadata_FullMethodName, nil, request)
+	if err == nil {
+		err = c.receive(&found)
+	}
+	return found.Metadata, err
 }
 
 // ask opens a call that has only one request.

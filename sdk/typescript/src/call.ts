@@ -8,7 +8,7 @@ import { fromStatus, LiftbridgeError } from "./errors.js";
 
 const CONNECT_SECONDS = 4;
 export const SILENCE_SECONDS = 10;
-const MAX_SILENCE_SECONDS = 40;
+const MIN_DATA_BYTES = 256; // in a tick; more than the pings that a proxy answers itself
 
 export interface Method<In, Out> {
   path: string;
@@ -26,6 +26,10 @@ export class Call<In, Out> {
   /** Whether the call has ended. There may still be responses to take. */
   ended = false;
   wasSilent = false;
+  /** Whether it has reached a server that never responded, and that may still read its requests. */
+  wasIgnored = false;
+  /** How many calls of the same operation have fallen silent in a row before this one. */
+  silencesBefore = 0;
   error: LiftbridgeError | undefined;
 
   readonly #stream: ClientDuplexStream<In, Out>;
@@ -34,6 +38,8 @@ export class Call<In, Out> {
   #arrived: Out[] = [];
   #wake: (() => void) | undefined;
   #ticks = 0;
+  #bytesRead = 0;
+  #isAnswered = false;
 
   constructor(
     private readonly connection: Connection,
@@ -55,6 +61,7 @@ export class Call<In, Out> {
     this.#stream.on("error", () => {}); // the status has the same information
     this.#stream.on("data", (response: Out) => {
       this.#ticks = 0;
+      this.#isAnswered = true;
       if (this.#arrived.push(response) >= this.maxArrived) this.#stream.pause();
       this.#wake?.();
     });
@@ -107,10 +114,16 @@ export class Call<In, Out> {
 
   #tick(): void {
     const isWaiting = this.#writes.size > 0 || (this.#wake !== undefined && this.expectsResponse());
-    this.#ticks = isWaiting ? this.#ticks + 1 : 0;
-    const limit = !this.headers && this.connection.isConnecting ? CONNECT_SECONDS : this.silenceSeconds;
+    // A part of a response counts too, but on a shared connection, a proxy could have got it from another server.
+    const { users, bytesRead } = this.connection;
+    const isReceiving = users === 1 && this.headers && bytesRead - this.#bytesRead >= MIN_DATA_BYTES;
+    this.#bytesRead = bytesRead;
+    this.#ticks = isWaiting && !isReceiving ? this.#ticks + 1 : 0;
+    const isConnecting = !this.headers && this.connection.isConnecting;
+    const limit = isConnecting ? CONNECT_SECONDS : this.silenceSeconds;
     if (this.#ticks < limit) return;
     this.wasSilent = true;
+    this.wasIgnored = !isConnecting && !this.#isAnswered;
     this.cancel(new LiftbridgeError("UNAVAILABLE", `${this.connection.address} has not responded for ${limit} s`));
   }
 
@@ -122,24 +135,5 @@ export class Call<In, Out> {
     this.#writes.forEach((resolve) => resolve());
     this.#wake?.();
     this.onEnd();
-  }
-}
-
-/** Allows more silence if one call after another was silent, because the link may be too slow for a large message. */
-export class Patience {
-  #call: Pick<Call<unknown, unknown>, "silenceSeconds" | "wasSilent"> | undefined;
-  #silentCalls = 0;
-
-  /** Sets the limit of the next call of an operation. */
-  apply<In, Out>(call: Call<In, Out>): void {
-    if (this.#call?.wasSilent) this.#silentCalls++;
-    this.#call = call;
-    call.silenceSeconds = Math.min(SILENCE_SECONDS * Math.max(this.#silentCalls, 1), MAX_SILENCE_SECONDS);
-  }
-
-  /** Returns to the usual limit, because the operation has made progress. */
-  reset(): void {
-    this.#silentCalls = 0;
-    if (this.#call) this.#call.silenceSeconds = SILENCE_SECONDS;
   }
 }

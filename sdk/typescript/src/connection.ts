@@ -36,6 +36,10 @@ export class Connection {
     return this.client.getChannel().getConnectivityState(false) === CONNECTING;
   }
 
+  get bytesRead(): number {
+    return [...this.#sockets].reduce((sum, socket) => sum + socket.bytesRead, 0);
+  }
+
   /**
    * Connects an idle channel, and remembers its sockets. grpc-js closes a socket only after its handshake and its
    * writes have finished, so one to a frozen server would keep the process alive.

@@ -4,13 +4,14 @@
 // - Nothing is committed before its handler has returned, and nothing at all after a handler has failed.
 // - Responses of a call that has ended are dropped, because their partitions may have another owner by now.
 import { randomUUID } from "node:crypto";
-import { type Call, Patience } from "./call.js";
+import type { Call } from "./call.js";
 import { hasReason, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
 import { onAbort, Retries } from "./retries.js";
 import type { Transport } from "./transport.js";
 
-const { ASSIGNED, GAP, HEARTBEAT, RECORDS } = api.ConsumeResponse_Kind;
+const { ASSIGNED, GAP, RECORDS } = api.ConsumeResponse_Kind;
+const MAX_LATE_JOINS = 3; // limits how often a member takes a fixed id back, because a duplicate may have it instead
 
 /** Records of one partition, in the order of their offsets. */
 export interface Batch {
@@ -49,7 +50,9 @@ export class Member {
   readonly #what: string;
   readonly #first: api.ConsumeRequest;
   readonly #retries: Retries;
-  readonly #patience = new Patience();
+  #lastCall: Call<api.ConsumeRequest, api.ConsumeResponse> | undefined;
+  /** Of abandoned calls, which a frozen server reads when it continues. */
+  #lateJoins = 0;
   #failure: { error: unknown } | undefined;
 
   constructor(
@@ -91,13 +94,12 @@ export class Member {
     // Closing the sending side makes the server store the commits and leave the group.
     const undo = onAbort(this.stop, () => (call ? isHandling || call.end() : abandon.abort()));
     try {
-      call = await this.transport.open(api.APIService.consume, { signal: abandon.signal });
-      this.#patience.apply(call);
+      call = await this.transport.open(api.APIService.consume, { signal: abandon.signal, previous: this.#lastCall });
+      this.#lastCall = call;
       void call.write(this.#first);
       if (this.stop.aborted) call.end();
       for await (const response of call) {
         this.#retries.reset();
-        if (response.kind === RECORDS || response.kind === HEARTBEAT) this.#patience.reset();
         if (call.ended || this.stop.aborted || this.#failure) continue;
         isHandling = true;
         try {
@@ -111,6 +113,11 @@ export class Member {
       }
       if (!this.stop.aborted && !this.#failure)
         throw new LiftbridgeError("UNAVAILABLE", "the server has ended the call");
+    } catch (error) {
+      if (call?.wasIgnored) this.#lateJoins = Math.min(this.#lateJoins + 1, MAX_LATE_JOINS);
+      if (!this.#lateJoins || !hasReason(error, "MEMBER_REPLACED")) throw error;
+      this.#lateJoins--;
+      throw new LiftbridgeError("ABORTED", "a call that this member has abandoned may have taken its id");
     } finally {
       undo();
     }

@@ -7,7 +7,7 @@
 import { randomBytes } from "node:crypto";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { compressionAlgorithms } from "@grpc/grpc-js";
-import { type Call, Patience } from "./call.js";
+import { type Call, SILENCE_SECONDS } from "./call.js";
 import { fromRefusal, hasReason, inDoubt, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
 import { Retries } from "./retries.js";
@@ -15,6 +15,7 @@ import type { Transport } from "./transport.js";
 import { type Bytes, toBuffer, toHeaders } from "./values.js";
 
 const REQUEST_BYTES = 512 << 10;
+const RESEND_BYTES = 64 << 10; // of a request after a silent call, so that a slow link delivers it in time
 const MESSAGE_OVERHEAD = 256; // about what a waiting message takes; it also limits a request to 2,048 messages
 const MAX_REQUESTS = 32;
 const MAX_PARTIAL_REQUESTS = 4; // with this many unanswered, messages wait until they fill a request
@@ -57,6 +58,14 @@ interface Request {
   entries: Entry[];
   firstSent: number;
   isResent?: boolean;
+}
+
+function splitForResend(request: Request): Request[] {
+  const { number, entries } = request;
+  const half = entries.length >> 1;
+  if (!half || entries.reduce((sum, entry) => sum + entry.bytes, 0) <= RESEND_BYTES) return [request];
+  const second = { ...request, number: number + half, entries: entries.slice(half) };
+  return [{ ...request, entries: entries.slice(0, half) }, second].flatMap(splitForResend);
 }
 
 export class Producer {
@@ -162,7 +171,7 @@ export class Producer {
     const retries = new Retries(`producer of ${this.stream}`, this.transport.log);
     const expiry = setInterval(() => this.#expire(), Math.min(1000, this.#timeoutMs / 10));
     const signal = this.#closed.signal;
-    const patience = new Patience();
+    let silences = 0; // calls that have fallen silent since the last response
     while (this.#unsettled) {
       try {
         const channel = { "grpc.default_compression_algorithm": this.#compression };
@@ -170,15 +179,21 @@ export class Producer {
         const headers = { "liftbridge-delays": "1" };
         const call = await this.transport.open(api.APIService.publishBatches, { signal, headers, channel });
         call.expectsResponse = () => this.#unanswered.length > 0;
-        patience.apply(call);
         this.#resendOn(call);
+        // A client cannot see the progress of an upload, so a message that is too large to split gets more time.
+        if (this.#unanswered[0]?.entries[0].bytes > RESEND_BYTES) call.silenceSeconds *= Math.min(silences || 1, 4);
         for await (const response of call) {
           retries.reset();
-          patience.reset();
+          silences = 0;
+          call.silenceSeconds = SILENCE_SECONDS;
           if (!response.delay) this.#receive(response);
         }
         throw new LiftbridgeError("UNAVAILABLE", "the server has ended the call");
       } catch (error) {
+        if (this.#call?.wasSilent) {
+          silences++;
+          this.#unanswered = this.#unanswered.flatMap(splitForResend);
+        }
         this.#call = undefined;
         if (hasReason(error, "MESSAGE_TOO_LARGE")) this.#shrinkLargest(error as LiftbridgeError);
         else if (this.#unsettled) await retries.wait(error, signal).catch((final) => this.#failAll(final));

@@ -1,5 +1,5 @@
 // A subscription to one partition, which continues after its last record whenever its call breaks.
-import { Patience } from "./call.js";
+import type { Call } from "./call.js";
 import { hasReason, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
 import { Retries } from "./retries.js";
@@ -7,14 +7,16 @@ import type { Transport } from "./transport.js";
 import { type Bytes, toHeaders } from "./values.js";
 
 const REQUEST_HEADERS = { "liftbridge-heartbeat": "2000", "liftbridge-gaps": "1" };
-const HEARTBEAT_OFFSET = -1n;
 const MAX_BATCH_BYTES = 256 << 10; // grpc-js buffers 16 responses for a reader that has stopped
 
 export interface SubscribeOptions {
   stream: string;
   /** The default is 0. */
   partition?: number;
-  /** The offset of the first record, or `earliest`, which is the default, or `new`. */
+  /**
+   * The offset of the first record, or `earliest`, which is the default, or `new`. If the log lacks the offset, reading
+   * begins at its nearest end, with a warning.
+   */
   start?: "earliest" | "new" | bigint | number;
   /** Delivers only the records that have all of these headers with these values. */
   headers?: Record<string, Bytes>;
@@ -22,7 +24,7 @@ export interface SubscribeOptions {
   signal?: AbortSignal;
 }
 
-/** Returns the first request. "New" becomes an offset here, because it would move while the call is broken. */
+/** Returns the first request. A start at the end of the log or beyond it is fixed here, because the end moves. */
 export async function firstRequest(
   transport: Transport,
   { stream, partition = 0, start = "earliest", headers }: SubscribeOptions,
@@ -31,12 +33,22 @@ export async function firstRequest(
   const request = api.SubscribeRequest.create({ stream, partition, headers: toHeaders(headers) });
   request.maxBatchBytes = MAX_BATCH_BYTES;
   request.startPosition = start === "earliest" ? api.StartPosition.EARLIEST : api.StartPosition.OFFSET;
-  if (start === "new") {
+  if (start !== "new" && start !== "earliest") request.startOffset = BigInt(start);
+  if (start === "new" || request.startOffset > 0n) {
+    // A paused partition has no leader, so waiting for that would hide the pause.
+    const streams = api.FetchMetadataRequest.create({ streams: [stream] });
+    const { streamMetadata } = await transport.unary(api.APIService.fetchMetadata, streams, signal);
+    if (streamMetadata[0]?.partitions[partition]?.paused) {
+      throw new LiftbridgeError("PARTITION_PAUSED", `partition ${partition} of stream ${stream} is paused`);
+    }
     const where = api.FetchPartitionMetadataRequest.create({ stream, partition });
     const { metadata } = await transport.unary(api.APIService.fetchPartitionMetadata, where, signal);
-    request.startOffset = (metadata?.highWatermark ?? -1n) + 1n;
-  } else if (start !== "earliest") {
-    request.startOffset = BigInt(start);
+    const { highWatermark = -1n, newestOffset = -1n } = metadata ?? {};
+    const end = highWatermark + 1n;
+    const isBeyond = request.startOffset > end && request.startOffset > newestOffset + 1n;
+    if (isBeyond)
+      transport.log(`offset ${start} is beyond the end of ${stream}/${partition}, so reading begins at ${end}`);
+    if (isBeyond || start === "new") request.startOffset = end;
   }
   api.SubscribeRequest.encode(request); // grpc-js would report an invalid request like a failure of the network
   return request;
@@ -49,18 +61,20 @@ export async function* read(
 ): AsyncGenerator<api.Record, void> {
   const what = `subscription to ${request.stream}/${request.partition}`;
   const retries = new Retries(what, transport.log);
-  const patience = new Patience();
+  let call: Call<api.SubscribeRequest, api.RecordBatch> | undefined;
   while (!signal.aborted) {
     let hasDelivered = false;
     try {
-      const call = await transport.open(api.APIService.subscribeBatches, { signal, headers: REQUEST_HEADERS });
+      call = await transport.open(api.APIService.subscribeBatches, {
+        signal,
+        headers: REQUEST_HEADERS,
+        previous: call,
+      });
       call.maxArrived = 4;
-      patience.apply(call);
       void call.write({ ...request });
       call.end();
       for await (const { records, offset } of call) {
         retries.reset();
-        if (records.length || offset === HEARTBEAT_OFFSET) patience.reset(); // the confirmation crosses any link
         // With this state, the next call fails instead of continuing in a log that has lost what was read.
         request.readerState = call.headers?.get("liftbridge-reader-state").at(0)?.toString() ?? request.readerState;
         if (offset > 0n) transport.log(`${what}: records before offset ${offset} were removed before they were read`);

@@ -9,6 +9,7 @@ import { type Log, onAbort, Retries } from "./retries.js";
 
 const MAX_CALLS = 90; // on one connection; proxies allow 100 by default
 const AVOID_SILENT_MS = 30_000;
+const SLOW_LINK_AFTER = 2; // silent calls in a row
 
 export interface ClientOptions {
   /** One or more addresses, as `HOST:PORT`. They are tried in this order. */
@@ -28,6 +29,8 @@ interface OpenOptions {
   timeoutMs?: number;
   /** Gives the call a connection of its own with these options. */
   channel?: grpc.ChannelOptions;
+  /** The last call of the same operation. If the link may be slow, this one gets a connection that shows its progress. */
+  previous?: { wasSilent: boolean; silencesBefore: number };
 }
 
 export class Transport {
@@ -73,7 +76,7 @@ export class Transport {
   }
 
   async open<In, Out>(method: Method<In, Out>, options: OpenOptions): Promise<Call<In, Out>> {
-    const { signal, headers, timeoutMs, channel } = options;
+    const { signal, headers, timeoutMs, channel, previous } = options;
     let undo = () => {};
     const metadata = await new Promise<grpc.Metadata>((resolve, reject) => {
       undo = onAbort(signal, () => reject(signal.reason));
@@ -82,7 +85,8 @@ export class Transport {
     signal.throwIfAborted();
 
     const moves = this.#moves;
-    const connection = channel ? this.connect(channel) : this.#share();
+    const silences = previous?.wasSilent ? previous.silencesBefore + 1 : 0;
+    const connection = channel || silences >= SLOW_LINK_AFTER ? this.connect(channel) : this.#share();
     const deadline = timeoutMs ? Date.now() + timeoutMs : Infinity;
     const call = new Call(connection, method, metadata, { deadline }, () => {
       undo();
@@ -90,6 +94,7 @@ export class Transport {
       if (call.error?.errorClass === "reconnect" && moves === this.#moves) this.#move();
       connection.release();
     });
+    call.silencesBefore = silences;
     undo = onAbort(signal, () => call.cancel());
     return call;
   }

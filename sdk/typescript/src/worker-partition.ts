@@ -45,6 +45,7 @@ export class WorkerPartition {
   readonly #abandon = new AbortController();
   #reserve: Job[] = [];
   #call: Call<queue.WorkRequest, queue.WorkResponse> | undefined;
+  #lastCall: Call<queue.WorkRequest, queue.WorkResponse> | undefined;
   #opened: queue.Opened | undefined;
   #next = queue.WorkRequest.create({ sequence: 1n });
   #extensions: { sequence: bigint; sentAt: number }[] = [];
@@ -131,12 +132,15 @@ export class WorkerPartition {
   }
 
   async #runCall(retries: Retries): Promise<void> {
-    const call = await this.transport.open(queue.QueueService.work, { signal: this.#abandon.signal });
+    const call = await this.transport.open(queue.QueueService.work, {
+      signal: this.#abandon.signal,
+      previous: this.#lastCall,
+    });
     const working = [...this.#started.values()].map(({ job }) => ({ offset: job.offset, delivery: job.delivery }));
     this.open.attempt++;
     this.#next = queue.WorkRequest.create({ sequence: 1n, open: { ...this.open, working } });
     this.#started.forEach((started) => this.#report(started));
-    this.#call = call;
+    this.#call = this.#lastCall = call;
     this.#extend();
     if (this.#isLeaving) call.end();
     let timer: NodeJS.Timeout | undefined;

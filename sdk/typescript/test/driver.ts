@@ -74,6 +74,7 @@ function consume(): Promise<void> {
   return client.consume({
     group,
     streams: [stream],
+    consumerId: args.id,
     signal: untilInputEnds(),
     startAt: () => (args.from === undefined ? undefined : BigInt(args.from)),
     async handler({ partition, records }) {

@@ -1,7 +1,6 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { test, type TestContext } from "node:test";
-import { setImmediate as nextTurn } from "node:timers/promises";
 import { status } from "@grpc/grpc-js";
 import { api, type Job, queue } from "../src/index.js";
 import { creditFor } from "../src/worker.js";
@@ -28,43 +27,17 @@ test("a subscription continues after its last record, and ends with a read-only 
   await client.close();
 });
 
-test("a subscription waits longer after two silent calls, until a record has arrived", async (t) => {
+test("a subscription leaves each of many silent servers after the same time", async (t) => {
   t.mock.timers.enable({ apis: ["setInterval"] });
-  const { client, accept, logged } = await connected(t);
+  const { client, accept } = await connected(t);
   t.after(() => client.close());
-  const records = await client.subscribe({ stream: "s" });
-  const first = records.next();
-  let call;
-  for (let calls = 0; calls < 3; calls++) {
-    call = await accept(subscribeBatches);
+  const first = (await client.subscribe({ stream: "s" })).next();
+  for (let calls = 0; calls < 4; calls++) {
+    await accept(subscribeBatches);
     t.mock.timers.tick(10_000);
   }
-  await nextTurn();
-  assert.equal(logged.length, 2);
-  call?.stream.write(api.RecordBatch.create({ records: [{ offset: 7n }] }));
+  (await accept(subscribeBatches)).stream.write(api.RecordBatch.create({ records: [{ offset: 7n }] }));
   assert.equal((await first).value?.offset, 7n);
-
-  void records.next();
-  await nextTurn();
-  t.mock.timers.tick(10_000);
-  await nextTurn();
-  assert.equal(logged.length, 3);
-});
-
-test("a member waits longer after two silent calls", async (t) => {
-  t.mock.timers.enable({ apis: ["setInterval"] });
-  const { client, accept, logged } = await connected(t);
-  const member = client.consume({ group: "g", streams: ["s"], handler() {} });
-  let call;
-  for (let calls = 0; calls < 3; calls++) {
-    call = await accept(consume);
-    t.mock.timers.tick(10_000);
-  }
-  await nextTurn();
-  const retries = logged.length;
-  call?.stream.end();
-  await Promise.all([client.close(), member]);
-  assert.equal(retries, 2);
 });
 
 test("a member commits nothing after its handler has failed, and leaves", async (t) => {

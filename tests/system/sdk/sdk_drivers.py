@@ -7,7 +7,7 @@ A driver uses only its library's public API, and is started as `driver MODE key=
     produce    compression, buffer, timeout_ms              acked VALUE PARTITION OFFSET,
                                                             failed VALUE REASON CLASS
     subscribe  partition, start (earliest, new, an offset)  got PARTITION OFFSET KEY VALUE HEADER
-    consume    group, delay_ms, fail, from                  the same
+    consume    group, id, delay_ms, fail, from              the same
     work       group, concurrency, delay_ms, fail, reject   did PARTITION OFFSET VALUE, raised VALUE
 
 A producer reads lines `KEY VALUE [N]`. It repeats VALUE in the header `value`, and pads the value with a

@@ -67,12 +67,13 @@ def test_subscription_starts_at_an_offset_and_ends_when_its_stream_is_deleted(dr
     assert subscription.wait_exit() == (1, "error STREAM_DELETED permanent")
 
 
-def test_subscription_to_new_messages_misses_none_if_its_call_breaks_before_the_first(
-    drivers, api, client, server, relay
+@pytest.mark.parametrize("start", ["new", 1000])
+def test_subscription_from_the_end_or_beyond_misses_nothing_if_its_call_breaks_before_the_first_message(
+    start, drivers, api, client, server, relay
 ):
     stream, way = create(api), (server.server_id, CLIENT)
     add(api, stream, "old")
-    subscription = drivers.start("subscribe", servers=relay.addresses[0], stream=stream, start="new")
+    subscription = drivers.start("subscribe", servers=relay.addresses[0], stream=stream, start=start)
     subscription.wait(lambda: client.cluster.readers(stream).subscriptions)
     passed = relay.passed(*way)
     subscription.wait(lambda: relay.passed(*way) > passed)  # the confirmation, or a heartbeat after it
@@ -84,6 +85,13 @@ def test_subscription_to_new_messages_misses_none_if_its_call_breaks_before_the_
     subscription.wait(lambda: "second" in values(subscription))
     subscription.close()
     assert values(subscription) == ["first", "second"]
+    assert ("beyond the end" in subscription.describe()) == (start != "new")
+
+
+def test_subscription_reports_a_paused_partition_wherever_it_starts(drivers, api, client):
+    client.pause_stream(stream := create(api))
+    started = [drivers.start("subscribe", stream=stream, start=each) for each in ("earliest", "new", 1)]
+    assert [each.wait_exit() for each in started] == [(1, "error PARTITION_PAUSED permanent")] * 3
 
 
 def test_compressed_responses_can_be_read(language, api, server, relay):

@@ -125,7 +125,7 @@ func subscribe(ctx context.Context, client *liftbridge.Client) error {
 }
 
 func consume(ctx context.Context, client *liftbridge.Client) error {
-	member := liftbridge.Member{Group: arguments["group"], Streams: []string{arguments["stream"]}}
+	member := liftbridge.Member{Group: arguments["group"], Streams: []string{arguments["stream"]}, ID: arguments["id"]}
 	if arguments["from"] != "" {
 		member.StartAt = func(string, int32) (int64, error) { return int64(number("from")), nil }
 	}

@@ -109,7 +109,8 @@ public final class Client implements AutoCloseable {
                       address ->
                           Grpc.newChannelBuilder(address, credentials)
                               .keepAliveTime(10, TimeUnit.SECONDS) // the least that gRPC allows
-                              .keepAliveTimeout(3, TimeUnit.SECONDS)
+                              // On a slow link, a ping waits behind a batch. Calls notice silence.
+                              .keepAliveTimeout(60, TimeUnit.SECONDS)
                               .maxInboundMessageSize(Integer.MAX_VALUE) // the server has the limit
                               .disableRetry()
                               .build())

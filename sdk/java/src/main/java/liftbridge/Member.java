@@ -31,6 +31,9 @@ public final class Member extends Task {
     long nextOffset(String stream, int partition) throws Exception;
   }
 
+  /** Limits how often a member takes a fixed id back, because a duplicate may have it instead. */
+  private static final int MAX_LATE_JOINS = 3;
+
   private final ConsumeOpen open;
   private final boolean randomId;
   private final Positions positions;
@@ -106,6 +109,7 @@ public final class Member extends Task {
         randomId
             ? new Backoff(name, Reason.ABORTED, Reason.MEMBER_REPLACED)
             : new Backoff(name, Reason.ABORTED);
+    int lateJoins = 0; // of abandoned calls, which a frozen server reads when it continues
     while (!stopping) {
       if (!backoff.due()) {
         signal.await();
@@ -124,8 +128,16 @@ public final class Member extends Task {
       if (call.answered()) {
         backoff.reset();
       }
-      if (!stopping && !backoff.retry(call.end())) {
-        throw call.end();
+      LiftbridgeException end = call.end();
+      if (call.silent() && !call.answered()) {
+        lateJoins = Math.min(lateJoins + 1, MAX_LATE_JOINS);
+      } else if (lateJoins > 0 && end.is(Reason.MEMBER_REPLACED)) {
+        lateJoins--;
+        String text = "a call that this member has abandoned may have taken its id";
+        end = new LiftbridgeException(Reason.ABORTED, text, end);
+      }
+      if (!stopping && !backoff.retry(end)) {
+        throw end;
       }
     }
   }

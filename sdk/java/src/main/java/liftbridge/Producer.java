@@ -36,7 +36,7 @@ public final class Producer extends Task {
   private static final int MAX_SMALL_BATCHES = 4; // with more in flight, only full ones are sent
   private static final int MAX_UNACKED = 60_000; // a server stops reading at 65,536 messages
   private static final int MESSAGE_OVERHEAD = 200; // bytes of heap, even for an empty message
-  private static final long MAX_SILENCE_MS = 40_000; // a server answers within 30 s
+  private static final int RESEND_BYTES = 64 << 10; // what a slow link delivers in time
 
   private record Pending(
       BatchMessage message, int size, long number, long deadline, CompletableFuture<Ack> result) {}
@@ -83,7 +83,7 @@ public final class Producer extends Task {
   private int owed; // responses in this call, also to batches that have timed out
   private long largestSent; // the size of the largest batch in this call
   private long batchBytes = MAX_BATCH_BYTES;
-  private long silenceMs = Call.SILENCE_MS;
+  private int silences; // calls that have fallen silent since the last response
   private long releasedBytes;
   private LiftbridgeException lastError;
   private Throwable lastLogged;
@@ -362,11 +362,12 @@ public final class Producer extends Task {
     if (owed == 0 && call.ready()) {
       call.resetSilence();
     }
-    call.watch(silenceMs);
+    var oldest = silences == 0 ? null : unanswered.firstEntry();
+    call.watch(patienceMs(silences, oldest == null ? 0 : oldest.getValue().size()));
     LiftbridgeException end = call.end();
     for (PublishBatchResponse response; (response = call.poll()) != null; ) {
       backoff.reset();
-      silenceMs = Call.SILENCE_MS;
+      silences = 0;
       lastError = null;
       if (!response.hasDelay()) {
         owed--;
@@ -377,7 +378,8 @@ public final class Producer extends Task {
       return;
     }
     if (call.silent()) {
-      silenceMs = Math.min(2 * silenceMs, MAX_SILENCE_MS); // the link may be narrow
+      silences++;
+      List.copyOf(unanswered.values()).forEach(this::splitForResend);
     }
     call = null;
     lastError = end;
@@ -385,6 +387,24 @@ public final class Producer extends Task {
       shrinkLargest(end);
     } else if (!backoff.retry(end)) {
       failAll(end);
+    }
+  }
+
+  /**
+   * Returns how long a response may take. A client cannot see the progress of an upload, so a
+   * message that was too large to split gets more time if the link may be slow.
+   */
+  static long patienceMs(int silences, long oldestBytes) {
+    return Call.SILENCE_MS * (oldestBytes > RESEND_BYTES ? Math.max(1, Math.min(silences, 4)) : 1);
+  }
+
+  private void splitForResend(Batch batch) {
+    int count = batch.messages.size();
+    if (count > 1 && batch.size() > RESEND_BYTES) {
+      splitForResend(batch.slice(0, count / 2));
+      splitForResend(batch.slice(count / 2, count));
+    } else {
+      unanswered.put(batch.number(), batch);
     }
   }
 

@@ -4,7 +4,9 @@ import io.grpc.CallOptions;
 import io.grpc.Metadata;
 import java.lang.System.Logger.Level;
 import liftbridge.proto.APIGrpc;
+import liftbridge.proto.FetchMetadataRequest;
 import liftbridge.proto.FetchPartitionMetadataRequest;
+import liftbridge.proto.PartitionMetadata;
 import liftbridge.proto.RecordBatch;
 import liftbridge.proto.StartPosition;
 import liftbridge.proto.SubscribeRequest;
@@ -40,7 +42,10 @@ public final class Subscription extends Task {
               .setStartPosition(StartPosition.EARLIEST);
     }
 
-    /** Begins at this offset. */
+    /**
+     * Begins at this offset, or at the nearest end of the log, with a warning, if that lacks the
+     * offset. {@link #start} then asks a server.
+     */
     public Builder fromOffset(long offset) {
       request.setStartPosition(StartPosition.OFFSET).setStartOffset(offset);
       return this;
@@ -58,23 +63,41 @@ public final class Subscription extends Task {
     /** Starts the subscription. */
     public Subscription start(Handler handler) throws InterruptedException {
       var first = request.clone();
-      if (first.getStartPosition() == StartPosition.NEW_ONLY) {
-        // Only an offset means the same in the next call, if this one breaks before the first
-        // message.
-        var partition =
-            FetchPartitionMetadataRequest.newBuilder()
-                .setStream(first.getStream())
-                .setPartition(first.getPartition())
-                .build();
-        var metadata =
-            client.call(APIGrpc.getFetchPartitionMetadataMethod(), partition).getMetadata();
-        first
-            .setStartPosition(StartPosition.OFFSET)
-            .setStartOffset(metadata.getHighWatermark() + 1);
+      boolean newOnly = first.getStartPosition() == StartPosition.NEW_ONLY;
+      // The end of the log moves, so a later call could not find a start there or beyond it again.
+      if (newOnly || first.getStartOffset() > 0) {
+        var metadata = describe(first.getStream(), first.getPartition());
+        long start = first.getStartOffset();
+        long end = metadata.getHighWatermark() + 1;
+        if (newOnly) {
+          first.setStartPosition(StartPosition.OFFSET).setStartOffset(end);
+        } else if (start > Math.max(end, metadata.getNewestOffset() + 1)) {
+          Client.LOG.log(
+              Level.WARNING,
+              "offset %d is beyond the end of %s/%d, so reading begins at %d"
+                  .formatted(start, first.getStream(), first.getPartition(), end));
+          first.setStartOffset(end);
+        }
       }
       var subscription = new Subscription(client, first, handler);
       subscription.launch();
       return subscription;
+    }
+
+    /** Asks the leader. A paused partition has none, so waiting for that would hide the pause. */
+    private PartitionMetadata describe(String stream, int partition) throws InterruptedException {
+      var streams = FetchMetadataRequest.newBuilder().addStreams(stream).build();
+      for (var known :
+          client.call(APIGrpc.getFetchMetadataMethod(), streams).getStreamMetadataList()) {
+        if (known.containsPartitions(partition)
+            && known.getPartitionsOrThrow(partition).getPaused()) {
+          String text = "partition " + partition + " of stream " + stream + " is paused";
+          throw new LiftbridgeException(Reason.PARTITION_PAUSED, text, null);
+        }
+      }
+      var where =
+          FetchPartitionMetadataRequest.newBuilder().setStream(stream).setPartition(partition);
+      return client.call(APIGrpc.getFetchPartitionMetadataMethod(), where.build()).getMetadata();
     }
   }
 

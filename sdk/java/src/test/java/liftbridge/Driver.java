@@ -154,7 +154,8 @@ public final class Driver {
   }
 
   private Task consume(Client client, String stream) {
-    var builder = client.member(options.get("group"), stream);
+    var builder =
+        client.member(options.get("group"), stream).consumerId(options.getOrDefault("id", ""));
     if (options.containsKey("from")) {
       builder.positions((name, partition) -> number("from", 0));
     }

@@ -21,6 +21,7 @@ import liftbridge.FakeServer.Peer;
 import liftbridge.proto.APIGrpc;
 import liftbridge.proto.BatchRefusal;
 import liftbridge.proto.ConsumeResponse;
+import liftbridge.proto.FetchMetadataResponse;
 import liftbridge.proto.FetchPartitionMetadataResponse;
 import liftbridge.proto.Opened;
 import liftbridge.proto.PartitionMetadata;
@@ -159,6 +160,9 @@ class ProtocolTest {
                     .newOnly()
                     .start(each -> offsets.add(each.offset())));
     new Thread(starting).start();
+    var streams = server.accept(APIGrpc.getFetchMetadataMethod());
+    streams.send(FetchMetadataResponse.getDefaultInstance());
+    streams.end();
     var lookup = server.accept(APIGrpc.getFetchPartitionMetadataMethod());
     lookup.send(
         FetchPartitionMetadataResponse.newBuilder()

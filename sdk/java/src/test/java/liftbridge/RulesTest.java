@@ -70,4 +70,11 @@ class RulesTest {
     var builder = Client.builder("127.0.0.1:1", "liftbridge.invalid:1").token(() -> "secret");
     assertThrows(IllegalStateException.class, builder::build);
   }
+
+  @Test
+  void onlyALargeMessageGetsMoreTimeAfterSilentCalls() {
+    assertEquals(10_000, Producer.patienceMs(9, 64 << 10));
+    assertEquals(10_000, Producer.patienceMs(1, 1 << 20));
+    assertEquals(40_000, Producer.patienceMs(9, 1 << 20));
+  }
 }
