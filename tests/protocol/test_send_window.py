@@ -10,8 +10,8 @@ pytestmark = pytest.mark.quick
 
 
 class Link:
-    def __init__(self, round_trip):
-        self.window = SendWindow()
+    def __init__(self, round_trip, local_bytes=0):
+        self.window = SendWindow(local_bytes=local_bytes)
         self.now = self.free_at = 0.0
         self.round_trip = round_trip
         self.answers = deque()
@@ -51,6 +51,27 @@ def test_window_follows_a_link_that_becomes_much_slower():
     used, queue = link.run(1e5, 10)
     assert used > 0.9
     assert queue < 0.25
+
+
+@pytest.mark.parametrize(("round_trip", "is_local"), [(0.0005, True), (0.03, False)])
+def test_little_used_link_takes_a_burst_whole_only_on_a_local_network(round_trip, is_local):
+    window = SendWindow(local_bytes=512 << 10)
+    for second in range(100):
+        window.on_sent(8192)
+        window.add_probe(second)
+        # The other end is busy after its first answer.
+        window.on_answer(second + round_trip + (0.05 if second else 0))
+    assert (window.room >= 512 << 10) == is_local
+    assert (window.spacing >= 64 << 10) == is_local
+
+
+def test_local_link_that_becomes_narrow_loses_its_larger_window():
+    link = Link(0.0005, local_bytes=512 << 10)
+    link.run(1e8, 3)
+    link.run(1e5, 200)
+    used, queue = link.run(1e5, 10)
+    assert used > 0.9
+    assert queue * 1e5 < 32 << 10
 
 
 def test_answer_without_a_probe_gives_no_room():

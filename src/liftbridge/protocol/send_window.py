@@ -26,6 +26,9 @@ _MAX_BYTES = 64 << 20
 # A new connection sends this much without waiting. It is not the window's initial size, because probes may
 # only be far apart on a link that has proved to be fast.
 _FIRST_BYTES = 256 << 10
+# A link counts as local from the first answer within the shorter time until one that takes the longer time.
+_LOCAL_ROUND_TRIP = 0.003
+_NARROW_ROUND_TRIP = 0.5
 
 
 @dataclass(slots=True)
@@ -43,6 +46,8 @@ class SendWindow:
 
     Args:
         opposite: The window of what the connection receives, if it has one.
+        local_bytes: The smallest window on a local network. The rate of a link that is little used says
+            nothing about its capacity, and a window of that size would cut each burst into many pieces.
 
     Attributes:
         room: How many more bytes may be sent. It is negative if the window has been exceeded or has shrunk.
@@ -50,7 +55,9 @@ class SendWindow:
         bytes_until_probe: A probe is due when this is no longer positive.
     """
 
-    def __init__(self, opposite: AdaptiveWindow | None = None) -> None:
+    def __init__(self, opposite: AdaptiveWindow | None = None, local_bytes: int = 0) -> None:
+        self._local_bytes = local_bytes
+        self._is_local = False
         self._window = AdaptiveWindow(_MIN_BYTES, _MAX_BYTES, _MIN_BYTES, opposite)
         self.room = self._limit = _FIRST_BYTES
         self.spacing = self.bytes_until_probe = _MIN_SPACING
@@ -66,7 +73,11 @@ class SendWindow:
     @property
     def max_rate(self) -> float:
         """The bytes per second for which the window is sized."""
-        return self._window.size / self._window.horizon
+        return self._size / self._window.horizon
+
+    @property
+    def _size(self) -> int:
+        return max(self._window.size, self._local_bytes if self._is_local else 0)
 
     def on_sent(self, size: int) -> None:
         self.room -= size
@@ -89,17 +100,20 @@ class SendWindow:
         probe.answered_at = now
         self._confirmed += probe.size
         window = self._window
-        window.on_idle_round_trip(now - probe.written_at)
+        seconds = now - probe.written_at
+        self._is_local = seconds < (_NARROW_ROUND_TRIP if self._is_local else _LOCAL_ROUND_TRIP)
+        window.on_idle_round_trip(seconds)
         window.on_delivered(probe.size, now)
         if probe.is_timed:
             window.end_probe(now)
         for written_at, position in self._answered:
             window.on_burst(self._confirmed - position, now - written_at)
         self._answered.append((probe.written_at, self._confirmed))
+        size = self._size
         unprobed = self.spacing - self.bytes_until_probe
         # The next probe lies ahead and within the limit, even if the window has just shrunk.
-        self.spacing = max(window.size // _PROBES_PER_WINDOW, _MIN_SPACING, unprobed + 1)
+        self.spacing = max(size // _PROBES_PER_WINDOW, _MIN_SPACING, unprobed + 1)
         self.bytes_until_probe = self.spacing - unprobed
-        limit = max(window.size, self.spacing, _FIRST_BYTES - self._confirmed)
+        limit = max(size, self.spacing, _FIRST_BYTES - self._confirmed)
         self.room += probe.size + limit - self._limit
         self._limit = limit

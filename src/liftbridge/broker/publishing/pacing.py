@@ -32,6 +32,8 @@ _MIN_PART_BYTES = 16 << 10  # smaller parts would cost both servers more work, a
 # From this rate on, a lane's own window keeps its backlog to a quarter of a second. Such a link is usually
 # full because its leader is busy, and stopping calls for that would only cost processor time.
 _FAST_BYTES_PER_SECOND = 16 << 20
+# In a large cluster, each link carries only a small share of a server's messages, and carries it in bursts.
+_LOCAL_WINDOW_BYTES = 512 << 10
 
 
 class LinkPacer(LinkPacerBase):
@@ -43,7 +45,7 @@ class LinkPacer(LinkPacerBase):
     def __init__(self, writers: Sequence[FrameWriter], output: LinkOutput) -> None:
         self._writers = writers
         self._output = output
-        self._window = SendWindow()
+        self._window = SendWindow(local_bytes=_LOCAL_WINDOW_BYTES)
         self._lanes = FairQueue[PublishLane]()
         self._reset_counters()
 
