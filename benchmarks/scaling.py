@@ -8,7 +8,8 @@ which limits the rate on separate machines.
 
 Many processes on few cores also cost more because they evict each other's caches. The control therefore has
 as many servers and as much load, but in separate clusters of three. Only the difference to it is the cost of
-a larger cluster.
+a larger cluster. Part of that comes from dividing each request among more partitions, so a second control
+gives all partitions to three servers.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ PARTITIONS, MESSAGES = 36, 100_000  # for each unit
 Cluster = tuple[Deployment, Callable[[], Result]]
 
 
-def _start(stack: ExitStack, servers: int, go_load: Path, options: argparse.Namespace) -> Cluster:
+def _start(
+    stack: ExitStack, servers: int, partitions: int, go_load: Path, options: argparse.Namespace
+) -> Cluster:
     units = servers // UNIT
     directory = Path(tempfile.mkdtemp(dir=go_load.parent))
     settings = replace(THREE_DEFAULT, servers=servers)
@@ -47,7 +50,7 @@ def _start(stack: ExitStack, servers: int, go_load: Path, options: argparse.Name
     flags = {
         "system": options.system,
         "replicas": 3,
-        "partitions": PARTITIONS * units,
+        "partitions": partitions,
         "groups": 1,
         "window": PRODUCER_WINDOW,
     }
@@ -67,14 +70,20 @@ def _turn(clusters: Sequence[Cluster], messages: int) -> tuple[float, float]:
 def _measure(servers: int, go_load: Path, options: argparse.Namespace) -> list[str]:
     units = servers // UNIT
     with ExitStack() as stack:
-        large = [_start(stack, servers, go_load, options)]
-        control = [_start(stack, UNIT, go_load, options) for _ in range(units)]
+        large = [_start(stack, servers, PARTITIONS * units, go_load, options)]
+        control = [_start(stack, UNIT, PARTITIONS, go_load, options) for _ in range(units)]
+        divided = [_start(stack, UNIT, PARTITIONS * units, go_load, options)]
         messages = int(MESSAGES * options.share)
-        loads = (control[:1], messages), (control, messages * units), (large, messages * units)
+        loads = (
+            (control[:1], messages),
+            (divided, messages),
+            (control, messages * units),
+            (large, messages * units),
+        )
         turns = [[_turn(*each) for each in loads] for _ in range(1 + options.turns)][1:]
     costs = [statistics.median(turn[number][0] for turn in turns) for number in range(len(loads))]
-    ratios = [statistics.median(turn[2][0] / turn[number][0] for turn in turns) for number in (0, 1)]
-    busiest = statistics.median(turn[2][1] for turn in turns)
+    ratios = [statistics.median(turn[-1][0] / turn[number][0] for turn in turns) for number in (0, 2)]
+    busiest = statistics.median(turn[-1][1] for turn in turns)
     cells = [*(f"{each:.1f}" for each in costs), *(f"{each:.2f}" for each in ratios), f"{busiest:.0%}"]
     return [str(servers), *cells]
 
@@ -90,7 +99,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-") as directory:
         go_load = build_go_load(Path(directory).resolve())
         lines = [_measure(int(each), go_load, options) for each in options.servers.split(",")]
-    head = ["servers", "CPU µs: three", "control", "one cluster", "ratio to three", "to control", "busiest"]
+    costs = ["CPU µs: three", "three, all partitions", "control", "one cluster"]
+    head = ["servers", *costs, "ratio to three", "to control", "busiest"]
     print(f"### scaling\n\n{table(head, lines)}\n{machine_line(machine.describe())}")
 
 
