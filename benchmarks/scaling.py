@@ -6,10 +6,13 @@ The load grows with the cluster: every three servers get four producers, 36 part
 and one member that reads. Few cores cannot show a higher rate, so this reports the CPU time per message,
 which limits the rate on separate machines.
 
-Many processes on few cores also cost more because they evict each other's caches. The control therefore has
-as many servers and as much load, but in separate clusters of three. Only the difference to it is the cost of
-a larger cluster. Part of that comes from dividing each request among more partitions, so a second control
-gives all partitions to three servers.
+Two controls separate the causes of an increase. Separate clusters of three, with as many servers and as much
+load in total, show what it costs to share few cores and their caches. Three servers with all partitions show
+what it costs to divide each request among more partitions.
+
+Timers and heartbeats cost the same for each second, however many messages arrive in it. On a shared machine,
+each server handles fewer messages per second, so the table also has the cost without what idle servers use.
+Deployments run one after the other, because idle ones would take that time from the others.
 """
 
 from __future__ import annotations
@@ -19,11 +22,13 @@ import os
 import statistics
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from deployments import Deployment, deploy
 from real_clients import THREE_DEFAULT, Load, Result, build_go_load, connected
@@ -35,57 +40,61 @@ from liftbridge.bench._load import process_cpu_ns
 
 UNIT = 3  # servers
 PARTITIONS, MESSAGES = 36, 100_000  # for each unit
+WARM_UP_TURNS = 2
+IDLE_SECONDS = 3
 
 Cluster = tuple[Deployment, Callable[[], Result]]
 
 
-def _start(
-    stack: ExitStack, servers: int, partitions: int, go_load: Path, options: argparse.Namespace
-) -> Cluster:
-    units = servers // UNIT
-    directory = Path(tempfile.mkdtemp(dir=go_load.parent))
-    settings = replace(THREE_DEFAULT, servers=servers)
+class Layout(NamedTuple):
+    clusters: int
+    servers: int  # of each cluster
+    partitions: int
+
+
+def _start(stack: ExitStack, layout: Layout, go_load: Path, options: argparse.Namespace) -> Cluster:
+    units = layout.servers // UNIT
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=go_load.parent)))
+    settings = replace(THREE_DEFAULT, servers=layout.servers)
     running = stack.enter_context(deploy("liftbridge", settings, directory, directory, options.python))
     load = Load("events", int(MESSAGES * options.share) * units, clients=PRODUCERS * units)
     flags = {
         "system": options.system,
         "replicas": 3,
-        "partitions": partitions,
+        "partitions": layout.partitions,
         "groups": 1,
         "window": PRODUCER_WINDOW,
     }
     return running, stack.enter_context(connected(running, [str(go_load), "--direct"], load, flags))
 
 
-def _turn(clusters: Sequence[Cluster], messages: int) -> tuple[float, float]:
-    """Load the clusters at once. Return the CPU µs per message, and the share of the busiest server."""
+def _timed(clusters: Sequence[Cluster], work: Callable[[], object]) -> tuple[list[float], float]:
+    """Return the CPU seconds that each server uses during `work`, and its duration."""
     os.sync()
     before = {pid: process_cpu_ns(pid) for running, _ in clusters for pid in running.pids}
-    with ThreadPoolExecutor(len(clusters)) as threads:
-        list(threads.map(lambda cluster: cluster[1](), clusters))
-    used = [process_cpu_ns(pid) - ns for pid, ns in before.items()]
-    return sum(used) / 1000 / messages, max(used) / sum(used)
+    began = time.monotonic()
+    work()
+    return [(process_cpu_ns(pid) - ns) / 1e9 for pid, ns in before.items()], time.monotonic() - began
 
 
-def _measure(servers: int, go_load: Path, options: argparse.Namespace) -> list[str]:
-    units = servers // UNIT
-    with ExitStack() as stack:
-        large = [_start(stack, servers, PARTITIONS * units, go_load, options)]
-        control = [_start(stack, UNIT, PARTITIONS, go_load, options) for _ in range(units)]
-        divided = [_start(stack, UNIT, PARTITIONS * units, go_load, options)]
-        messages = int(MESSAGES * options.share)
-        loads = (
-            (control[:1], messages),
-            (divided, messages),
-            (control, messages * units),
-            (large, messages * units),
-        )
-        turns = [[_turn(*each) for each in loads] for _ in range(1 + options.turns)][1:]
-    costs = [statistics.median(turn[number][0] for turn in turns) for number in range(len(loads))]
-    ratios = [statistics.median(turn[-1][0] / turn[number][0] for turn in turns) for number in (0, 2)]
-    busiest = statistics.median(turn[-1][1] for turn in turns)
-    cells = [*(f"{each:.1f}" for each in costs), *(f"{each:.2f}" for each in ratios), f"{busiest:.0%}"]
-    return [str(servers), *cells]
+def _measure(layout: Layout, go_load: Path, options: argparse.Namespace) -> list[str]:
+    servers = layout.clusters * layout.servers
+    with ExitStack() as stack, ThreadPoolExecutor(layout.clusters) as threads:
+        clusters = [_start(stack, layout, go_load, options) for _ in range(layout.clusters)]
+
+        def load() -> None:
+            list(threads.map(lambda cluster: cluster[1](), clusters))
+
+        turns = [_timed(clusters, load) for _ in range(WARM_UP_TURNS + options.turns)][WARM_UP_TURNS:]
+        time.sleep(IDLE_SECONDS)
+        idle, seconds = _timed(clusters, lambda: time.sleep(IDLE_SECONDS))
+    idle_cores = sum(idle) / seconds
+    millions = int(MESSAGES * options.share) * (servers // UNIT) / 1e6
+    cost = statistics.median(sum(used) for used, _ in turns) / millions
+    net_cost = statistics.median(sum(used) - idle_cores * seconds for used, seconds in turns) / millions
+    busiest = statistics.median(max(used) / sum(used) for used, _ in turns)
+    figures = f"{cost:.1f}", f"{net_cost:.1f}", f"{busiest:.0%}", f"{idle_cores / servers:.1%}"
+    return [*map(str, layout), *figures]
 
 
 def main() -> None:
@@ -96,11 +105,15 @@ def main() -> None:
     parser.add_argument("--share", type=float, default=1.0, help="of the messages, to try it out (1)")
     parser.add_argument("--python", default=sys.executable, help="the interpreter of the servers")
     options = parser.parse_args()
+    layouts = [Layout(1, UNIT, PARTITIONS)]
+    for servers in map(int, options.servers.split(",")):
+        partitions = PARTITIONS * servers // UNIT
+        controls = Layout(servers // UNIT, UNIT, PARTITIONS), Layout(1, UNIT, partitions)
+        layouts += *controls, Layout(1, servers, partitions)
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-") as directory:
         go_load = build_go_load(Path(directory).resolve())
-        lines = [_measure(int(each), go_load, options) for each in options.servers.split(",")]
-    costs = ["CPU µs: three", "three, all partitions", "control", "one cluster"]
-    head = ["servers", *costs, "ratio to three", "to control", "busiest"]
+        lines = [_measure(layout, go_load, options) for layout in dict.fromkeys(layouts)]
+    head = [*Layout._fields, "CPU µs", "without idle work", "busiest server", "cores of an idle server"]
     print(f"### scaling\n\n{table(head, lines)}\n{machine_line(machine.describe())}")
 
 

@@ -58,11 +58,12 @@ def test_go_and_python_stubs_publish_and_replay(part, monkeypatch, capsys):
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_scaling_compares_a_cluster_with_separate_ones(part, monkeypatch, capsys):
+def test_scaling_reports_the_cost_of_a_message(part, monkeypatch, capsys):
     program("go")
     run(part, monkeypatch, "scaling", "--servers=3", "--share=0.02", "--turns=1")
-    ((servers, *costs, _, _, _),) = rows(capsys.readouterr().out, "scaling")
-    assert servers == "3" and all(float(each) > 0 for each in costs)
+    lines = rows(capsys.readouterr().out, "scaling")
+    assert [line[:3] for line in lines] == [["1", "3", "36"]]
+    assert float(lines[0][3]) > 0
 
 
 @pytest.mark.long
