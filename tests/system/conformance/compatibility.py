@@ -25,7 +25,8 @@ the stubs of gufo-liftbridge and with nats-py. {passed} of {rows} rows pass, and
 In addition, `tests/system/conformance/test_statuses.py` checks the status codes and texts that clients
 compare, and `tests/system/clients/test_gufo_own_tests.py` runs the tests of gufo-liftbridge.
 
-*Since* is the version of the original that introduced a feature. Intended differences follow the result.
+In the tables, *since* is the version of the original that introduced the feature, and *shown by* outlines
+what the test does and expects. If this server differs on purpose, the difference follows the word "pass".
 """
 
 

@@ -102,15 +102,16 @@ STREAMS = _area(
         "1.0, per stream 1.3",
         "fewer in-sync replicas: no ack `ALL`, but `LEADER`; subscribers see nothing new",
         "",
-        "at most the number of replicas; with a larger minimum, the original commits nothing",
+        "a minimum above the number of replicas counts as that number, whereas the original then commits "
+        "nothing",
     ),
     (
         "Optimistic concurrency",
         "1.5",
         "expect 0: stored; 0 again: `INCORRECT_OFFSET`; -1: stored; policy `NONE`: `BAD_REQUEST`",
         "",
-        "`streams.concurrency.control` is the default of streams; the original ignores it; "
-        "`PublishToSubject` has no condition, where the original expects offset 0",
+        "`streams.concurrency.control` sets the default for streams, whereas the original ignores that key. "
+        "`PublishToSubject` checks no offset, whereas the original expects offset 0",
     ),
     (
         "Encryption at rest",
@@ -148,16 +149,18 @@ PUBLISHING = _area(
         "1.0",
         "with a deadline: an ack with the offset; without one: an empty answer at once",
         "",
-        "only the ack of the named stream or its group counts; the original accepts any stream on the "
-        "subject. The leader [stores the message itself, whatever NATS maps]"
-        "(../internals/data-path.md#copies-for-nats), and sends it on NATS only if somebody may listen",
+        "only an ack from the named stream or its group counts, whereas the original accepts one from any "
+        "stream on the subject. The leader [stores the message "
+        "itself](../internals/data-path.md#copies-for-nats), regardless of subject mappings in NATS, and "
+        "sends it on NATS only if somebody may be listening",
     ),
     (
         "Asynchronous publish",
         "1.2",
         "1000 messages, 1000 responses by correlation id; half-close: clean end",
         "",
-        "a half-close waits up to 30 s for acks instead of 5 s, and a missing one becomes an error",
+        "after a half-close, the server waits up to 30 s for acks instead of 5 s, and reports a missing ack "
+        "as an error",
     ),
     ("Asynchronous errors", "1.3", "unknown stream, then a good message on the same call: error, then ack"),
     (
@@ -195,7 +198,8 @@ PUBLISHING = _area(
         "1.0",
         "value is the payload, no key, headers `subject` and `reply`; never acked",
         "",
-        "NATS headers are headers of the message, and `Nats-Msg-Id` is stored once; the original drops them",
+        "NATS headers become headers of the message, whereas the original drops them. A message with a "
+        "repeated `Nats-Msg-Id` is stored only once",
     ),
     ("Envelope", "1.0", "with and without CRC; with a wrong CRC, length or type: a plain message"),
     (
@@ -227,7 +231,8 @@ SUBSCRIBING = _area(
         "1.0",
         "handshake, old messages, then new ones",
         "",
-        "a client can ask for [heartbeats](../guides/other-languages.md#heartbeats); others never get any",
+        "the server sends [heartbeats](../guides/other-languages.md#heartbeats), but only to a client that "
+        "asks for them",
     ),
     (
         "Start positions",
@@ -367,7 +372,7 @@ SERVERS = _area(
         "1.0",
         "kill it: another server leads, nothing acked is lost",
         "",
-        "the controller notices, not the followers",
+        "the controller detects the dead leader, whereas in the original the followers do",
     ),
     ("ISR shrink and growth", "1.0", "stop a follower: `isr` shrinks, later grows"),
     ("Log truncation by leader epoch", "1.0", "messages that only an isolated leader had are truncated"),
@@ -407,7 +412,7 @@ OPERATIONS = _area(
         "1.1",
         "`LIFTBRIDGE_PORT` changes the port",
         "",
-        "every key, with underscores, too",
+        "every key has a variable, whose name may also have underscores instead of dots",
     ),
     (
         "CLI flags",
@@ -428,10 +433,11 @@ OPERATIONS = _area(
         "1.9",
         "each action denied, then granted; a denied message of `PublishAsync` is not stored",
         "",
-        "`PERMISSION_DENIED`; the original has `UNKNOWN` with the same text. `SetCursor` needs no right to "
-        "`__cursors`, to which only servers publish; `CreateStream` checks the NATS subject, too; "
-        "with `groups.enabled`, a group's cursors need its `JoinConsumerGroup`; `PublishAsync` ends with "
-        "`UNAUTHENTICATED` when its [token](../operations/security.md#tokens) has expired",
+        "a denied call gets `PERMISSION_DENIED`, whereas the original sends `UNKNOWN` with the same text. "
+        "`SetCursor` needs no permission for `__cursors`, because only servers publish there. "
+        "`CreateStream` also checks the NATS subject. With `tls.client.authz.groups.enabled`, using the "
+        "cursors of a group needs the permission `JoinConsumerGroup` for that group. `PublishAsync` ends "
+        "with `UNAUTHENTICATED` when its [token](../operations/security.md#tokens) has expired",
     ),
     (
         "ACL reload",
@@ -522,11 +528,11 @@ REFUSED = (
     ),
     (
         "a duration without a unit that is too short to be meant, such as `604800`",
-        "it is nanoseconds, and would empty every stream",
+        "the number means nanoseconds, and such a short retention would empty every stream",
     ),
     (
         "a configuration value that begins with `!`, `&` or `*` without quotes",
-        "YAML drops the text; a secret was lost that way",
+        "YAML would drop the text, so that a secret, for example, would be lost",
     ),
     (
         "stream names with blanks, slashes and control characters",
@@ -544,16 +550,19 @@ REFUSED = (
 )
 # Statuses that test_statuses.py has no entry for.
 NEEDS_A_CLUSTER: list[str] = [
-    "any metadata operation, `no known metadata leader`: `INTERNAL`",
-    "Subscribe, SetCursor, FetchCursor and FetchPartitionMetadata, `Server not partition leader`: "
-    "`FAILED_PRECONDITION`. Unlike the original, only if the call is not "
-    "[forwarded](../operations/proxies.md#one-address)",
-    "FetchConsumerGroupAssignments, another coordinator: `FAILED_PRECONDITION`, likewise only if the call is "
-    "not forwarded",
-    "a forwarded call whose leader or coordinator cannot be reached: `UNAVAILABLE`",
-    "Subscribe, FetchPartitionMetadata, FetchMetadata with names, cursors and assignments, on a server "
-    "that is [cut off](../operations/failures.md#without-a-majority) or cannot confirm its answer: "
-    "`UNAVAILABLE`, where the original answers from stale state",
-    "Subscribe with `readISRReplica` and a group, not the leader: `INVALID_ARGUMENT`",
-    "any metadata operation whose forwarding or commit failed or timed out: `INTERNAL`",
+    "A metadata operation fails with `INTERNAL` and the text `no known metadata leader` if there is no "
+    "controller.",
+    "`Subscribe`, `SetCursor`, `FetchCursor` and `FetchPartitionMetadata` fail with `FAILED_PRECONDITION` "
+    "and the text `Server not partition leader` on a server that is not the leader. Unlike in the original, "
+    "this happens only if the call is not [forwarded](../operations/proxies.md#one-address).",
+    "`FetchConsumerGroupAssignments` fails with `FAILED_PRECONDITION` if another server coordinates the "
+    "group and the call is not forwarded.",
+    "A forwarded call fails with `UNAVAILABLE` if the leader or the coordinator cannot be reached.",
+    "A server that is [cut off](../operations/failures.md#without-a-majority), or cannot confirm its "
+    "answer, responds with `UNAVAILABLE` where the original answers from stale state. This applies to "
+    "`Subscribe`, `FetchPartitionMetadata`, `FetchMetadata` with names, and the calls for cursors and "
+    "assignments.",
+    "`Subscribe` with both `readISRReplica` and a group fails with `INVALID_ARGUMENT` on a server that is "
+    "not the leader.",
+    "A metadata operation fails with `INTERNAL` if forwarding or committing it has failed or timed out.",
 ]
