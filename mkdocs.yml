@@ -45,6 +45,7 @@ nav:
   - Overview: index.md
   - quick-start.md  # docs/hooks.py takes it from the README
   - concepts.md
+  - production.md
   - Guides:
       - guides/publish.md
       - guides/consume.md
@@ -90,6 +91,11 @@ nav:
       - reference/metrics.md
       - reference/limits.md
       - reference/errors.md
+      - reference/messaging.md
+      - reference/clients.md
+      - reference/clusters.md
+      - reference/stored-data.md
+      - reference/security.md
       - reference/group-protocol.md
       - reference/queue-protocol.md
       - reference/backup-format.md
