@@ -167,6 +167,12 @@ def test_documented_commands_work(page, reader, client):
             reader.run(block)
 
 
+def test_program_of_the_readme_publishes_and_reads(server, capsys):
+    (program,) = (block for block in blocks(ROOT / "README.md") if block.kind == "python")
+    exec(program.text.replace("127.0.0.1:9292", server.address), {})
+    assert capsys.readouterr().out == "0 apple\n1 pear\n2 plum\n"
+
+
 def test_commands_in_the_migration_table_work(reader, client):
     page = (ROOT / "docs" / "migrating.md").read_text(encoding="utf-8")
     rows = page.partition("## The same tasks with other commands")[2].split("\n| ")[2:]

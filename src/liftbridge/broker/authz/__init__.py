@@ -7,7 +7,7 @@
 - `authorizer.py` checks each call before its handler runs, and `audit.py` logs the decisions.
 - `access.py` is the service that starts and reloads all of this.
 
-docs/operations/security.md explains why the files are not evaluated by Casbin itself.
+docs/reference/security.md explains why the files are not evaluated by Casbin itself.
 """
 
 from liftbridge.broker.authz.audit import AuditLog
