@@ -183,7 +183,7 @@ class ClusteringConfig:
     tls_ca: Path | None = _option(values.file_path(), None)
     """The CA of the other servers' certificates. Defaults to `tls.client.auth.ca`, then the system's CAs."""
     rejoin: str | None = _option(values.text(), None)
-    """† Change this value to let a removed server rejoin its cluster with its old data."""
+    """† Change this value to let a removed server rejoin its cluster without emptying its data directory."""
     stop_wait: int = _option(values.duration(TIMEOUT), 0)
     """† The longest time that a server delays its shutdown until all replicas are in sync."""
     session_timeout: int = _option(
