@@ -21,6 +21,7 @@ from liftbridge.client._publish import arguments as publish_arguments
 
 ROOT = Path(__file__).parents[2]
 PAGES = [page for page in (ROOT / "README.md", *sorted(ROOT.glob("docs/*/*.md"))) if page.exists()]
+PAGES.append(ROOT / "docs" / "production.md")
 PAGES.remove(ROOT / "docs" / "internals" / "testing.md")  # its example is a test, and tests have no types
 # What the text around a fragment provides.
 CONTEXT = {
