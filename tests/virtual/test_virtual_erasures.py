@@ -88,6 +88,34 @@ async def test_follower_that_misses_an_erasure_does_not_deliver_the_message(clus
         assert SECRET not in values
 
 
+@pytest.mark.parametrize("fault", ["stall", "stall-without-controller", "late-leader"])
+@scenario
+async def test_stalled_server_drops_an_erased_message_that_it_relays_to_a_member(cluster, fault):
+    """The leader has sent the message to the member's server before the erasure."""
+    async with replicated_stream(cluster) as client:
+        await reassign(CONTROLLER, [LEADER, CONTROLLER])
+        await wait_isr(cluster, LEADER, CONTROLLER)
+        values = []
+        cluster.tasks.start_soon(consume_at_follower, values)
+        await poll(lambda: b"first" in values)
+        if fault == "late-leader":
+            cluster.network.cut(FOLLOWER, CONTROLLER, LEADER)
+        else:
+            cluster.pause(FOLLOWER)
+        await client.cluster.delete_message(STREAM, (await send(LEADER, SECRET)).offset, wait=0)
+        if fault == "late-leader":
+            cluster.network.heal(FOLLOWER, LEADER)
+        else:
+            if fault == "stall-without-controller":
+                cluster.network.cut(FOLLOWER, CONTROLLER)
+            cluster.resume(FOLLOWER)
+        await trio.sleep(2)
+        cluster.network.heal()
+        await send(LEADER, b"last")
+        await poll(lambda: b"last" in values)
+        assert SECRET not in values
+
+
 @scenario
 async def test_erasure_outwaits_a_follower_that_only_the_leader_reaches(cluster):
     async with replicated_stream(cluster):

@@ -79,8 +79,13 @@ class FollowerReads:
         """
         if follows:
             await self._guard.confirm_metadata()
-        elif (partition := self._replicas.replica(key)) is not None and partition.serves_as_leader:
-            await self._guard.confirm(partition)
+        else:
+            await self._guard.confirm_partition(key)
+
+    @property
+    def knows_removals(self) -> bool:
+        """Whether `confirm_removals` would return at once."""
+        return self._guard.has_lease
 
     async def _refresh_metadata(self) -> bool:
         with trio.move_on_after(FOLLOWER_TIMEOUT):

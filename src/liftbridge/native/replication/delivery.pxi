@@ -29,7 +29,7 @@ cdef enum:
     MAX_FILTERED_OFFSETS = 16384
     MAX_INDEXED_READS = 64  # for the same reason
 
-cdef double MAX_DEFERRAL_SECONDS = 0.25  # less than the age that a follower's metadata may have (follower_reads.py)
+cdef double MAX_DEFERRAL_SECONDS = 0.25  # after this long, a reader has a backlog, which its task delivers
 
 
 cpdef bint may_be_read(ReadReplica partition, bint replica) except -1:

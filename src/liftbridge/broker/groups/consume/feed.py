@@ -6,7 +6,7 @@ and after any failure of the follower, the leader does, until a poll finds that 
 Invariants:
 - A new subscription continues after the last record that was sent, so the client notices no leader change.
 - Records that were read ahead for a slow member are read again after an erasure, a purge or a skip. So are
-  those that arrive from a follower afterwards, because it may have missed the removal.
+  those that arrive from another server afterwards, because they may have left it before the removal.
 - Records wait for their turn within the server's budget. The exception is a relayed message that exceeds its
   window, of which a call has one at a time.
 """
@@ -26,6 +26,7 @@ from liftbridge.broker.forwarding.relay import ResponseRelay
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, is_temporary
 from liftbridge.broker.groups.consume.responses import ResponseQueue, header_of
 from liftbridge.broker.periodic import next_check
+from liftbridge.broker.subscriptions.follower_reads import FollowerReads
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord, is_unfinished
 from liftbridge.core.metadata.read_sources import nearer_replicas
 from liftbridge.core.metadata.validation import shown
@@ -332,7 +333,7 @@ class PartitionFeed(PartitionFeedBase):
             await assembly.aclose()
 
         async with AsyncExitStack() as assembly:
-            await relay.pass_to(receive, _FollowerOutlet(self) if self._follows else self)
+            await relay.pass_to(receive, _RelayOutlet(self, self._cluster.followers))
 
     async def _deliver(self, load: Callable[[], Awaitable[memoryview]], size: int) -> None:
         """Send whole messages of the subscription, one response in each turn."""
@@ -387,18 +388,20 @@ class PartitionFeed(PartitionFeedBase):
             self._rewind(offset)
 
 
-class _FollowerOutlet:
-    """The outlet for the records of a follower on another server. It declines them after a removal."""
+class _RelayOutlet:
+    """The outlet for the records of another server. It declines them if there may have been a removal."""
 
-    def __init__(self, feed: PartitionFeed) -> None:
+    def __init__(self, feed: PartitionFeed, followers: FollowerReads) -> None:
         self._feed = feed
+        self._followers = followers
 
     @property
     def room(self) -> int:
         return self._feed.room
 
     def send_at_once(self, data: bytes) -> bool:
-        return not self._feed.has_new_removals() and self._feed.send_at_once(data)
+        is_current = self._followers.knows_removals and not self._feed.has_new_removals()
+        return is_current and self._feed.send_at_once(data)
 
 
 def _deleted_error(owned: OwnedPartition) -> RpcFailedError:

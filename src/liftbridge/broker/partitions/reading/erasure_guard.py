@@ -8,7 +8,7 @@ what it has read only while it has a recent proof:
 |---|---|---|
 | its lease (`core/replication/lease.py`) | the lease | nearly always, and it costs nothing |
 | it has just caught up with the controller | `PROOF_SECONDS` | after a stall |
-| its leader knows of no further removal | `PROOF_SECONDS` | by a follower that has no controller |
+| its leader knows of no further removal | `PROOF_SECONDS` | by a follower or a relay without a controller |
 | it still leads (`availability.py`) | the lease | by a leader that has no controller |
 
 The other half is `wait_hidden`: a removal returns only after each server has applied it, or its proofs from
@@ -71,6 +71,11 @@ class ErasureGuard:
 
     # -- for readers
 
+    @property
+    def has_lease(self) -> bool:
+        """Whether the local metadata is known to have all removals that have returned."""
+        return trio.current_time() < self._lease.until
+
     async def confirm(self, partition: PartitionReplica) -> None:
         """Return when the replica hides all messages whose removal has returned. Raises RpcFailedError."""
         now = trio.current_time()
@@ -80,36 +85,50 @@ class ErasureGuard:
             if not self._lease.is_valid(now, [partition.replica_log.followed_at]):
                 await confirm_leader(partition)
             return
+        await self._confirm_with_others((partition.stream.stream_id, partition.metadata.id), str(partition))
+
+    async def confirm_partition(self, key: PartitionKey) -> None:
+        """Like `confirm`, for a server that may have no replica of the partition."""
+        if self.has_lease:
+            return
+        if (partition := self._replica(key)) is not None:
+            await self.confirm(partition)
+        else:
+            await self._confirm_with_others(key, f"partition {key[1]}")
+
+    async def _confirm_with_others(self, key: PartitionKey, name: str) -> None:
         with trio.move_on_after(self._timeouts.cut_off):
-            while not await self._prove(partition):
+            while not await self._prove(key):
                 pass
             return
-        text = f"this server cannot confirm that it knows all removals from {partition}; try again"
+        text = f"this server cannot confirm that it knows all removals from {name}; try again"
         raise rpc_error(Reason.UNAVAILABLE, text)
 
     async def confirm_metadata(self) -> None:
         """Return when the local metadata has all removals that have returned. Raises RpcFailedError."""
-        if trio.current_time() < self._lease.until:
+        if self.has_lease:
             return
         with trio.move_on_after(PROOF_SECONDS):
             await self._controller.wait_current()
             return
         raise rpc_error(Reason.UNAVAILABLE, "this server cannot confirm that it knows all removals")
 
-    async def _prove(self, partition: PartitionReplica) -> bool:
+    async def _prove(self, key: PartitionKey) -> bool:
         """Ask the controller and the leader at once. This fails only after `PROOF_SECONDS`."""
         expiry = trio.current_time() + PROOF_SECONDS
+        stream_id, number = key
 
         async def ask_leader() -> None:
-            leader = partition.metadata.leader
-            question = internal_pb2.ErasureQuestion(
-                stream_id=partition.stream.stream_id.bytes, partition=partition.metadata.id
-            )
+            if (stream := self._controller.state.stream_by_id(stream_id)) is None:
+                return
+            leader = stream.partitions[number].leader
+            question = internal_pb2.ErasureQuestion(stream_id=stream_id.bytes, partition=number)
             answer = await self._requests.ask(leader, ERASURE_COUNT, question)
             if isinstance(answer, NoResponse):
                 is_proof = answer.declined and self._is_older(leader)
             else:
-                is_proof = answer.leads and _knows_all(partition, answer)
+                stream = self._controller.state.stream_by_id(stream_id)
+                is_proof = answer.leads and stream is not None and _knows_all(stream, number, answer)
             if is_proof:
                 nursery.cancel_scope.cancel()
 
@@ -178,14 +197,15 @@ class ErasureGuard:
         await outwait_all((followers | (leased - leaders)) - applied)
 
 
-def _knows_all(partition: PartitionReplica, removals: internal_pb2.ErasureCount) -> bool:
-    """Return whether a replica has applied the removals that its leader reports."""
+def _knows_all(stream: StreamRecord, number: int, removals: internal_pb2.ErasureCount) -> bool:
+    """Return whether `stream` has the removals that the leader of its partition `number` reports."""
+    partition = stream.partitions[number]
     skips = {
         SkippedMessage(skip.group_id, skip.partition, skip.offset, skip.leader_epoch)
         for skip in removals.skips
     }
     return (
-        removals.count <= revision(partition.metadata.erasures)
-        and removals.purged <= partition.metadata.purged
-        and skips.issubset(partition.stream.skips)
+        removals.count <= revision(partition.erasures)
+        and removals.purged <= partition.purged
+        and skips.issubset(stream.skips)
     )
