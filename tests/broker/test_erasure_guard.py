@@ -36,16 +36,16 @@ async def test_proofs_of_a_follower(autojump_clock, answer, level, election_ends
     async def ask(*_):
         return answer
 
+    metadata = PartitionRecord(0, ("a", "b"), ("a", "b"), "a", 0, 0)
+    stream = SimpleNamespace(stream_id=uuid.UUID(int=1), skips=[("", 0, 1, 0)], partitions=[metadata])
     controller = SimpleNamespace(
-        state=SimpleNamespace(brokers={"a": SimpleNamespace(feature_level=level)}),
+        state=SimpleNamespace(
+            brokers={"a": SimpleNamespace(feature_level=level)}, stream_by_id=lambda _: stream
+        ),
         wait_current=lambda: trio.sleep_until(election_ends),
     )
     requests = SimpleNamespace(ask=ask, serve=lambda *_: None)
     guard = ErasureGuard(controller, requests, PartitionLeaderLease(2), FailureDetectionTimeouts(), None)
-    follower = SimpleNamespace(
-        serves_as_leader=False,
-        stream=SimpleNamespace(stream_id=uuid.UUID(int=1), skips=[("", 0, 1, 0)]),
-        metadata=PartitionRecord(0, ("a", "b"), ("a", "b"), "a", 0, 0),
-    )
+    follower = SimpleNamespace(serves_as_leader=False, stream=stream, metadata=metadata)
     with nullcontext() if delivers else pytest.raises(RpcFailedError):
         await guard.confirm(follower)

@@ -342,8 +342,10 @@ class PartitionFeed(PartitionFeedBase):
         while cutter.position < size:
             async with responses.turn:
                 max_records = await responses.wait_for_room()
+                frames = await load()
                 await self._check_removals()
-                self._send_next(cutter, await load(), max_records)
+                self._send_next(cutter, frames, max_records)
+                del frames  # the budget may drop them while the next turn is awaited
 
     async def _check_removals(self) -> None:
         """Raise UNAVAILABLE if records that were read ahead may have been erased, purged or skipped since."""

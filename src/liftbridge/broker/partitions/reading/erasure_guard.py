@@ -13,7 +13,9 @@ what it has read only while it has a recent proof:
 
 The other half is `wait_hidden`: a removal returns only after each server has applied it, or its proofs from
 before the removal have expired. That includes servers without a replica, which hold records for the members
-of groups. Commits deliver messages directly only under the first proof (`native/replication/delivery.pxi`).
+of groups. The exception is a leader that does not answer, which may go on without a controller; an erasure
+names it in its result. Commits deliver messages directly only under the first proof
+(`native/replication/delivery.pxi`).
 
 A leader of a release before 0.9.0 gives no proofs. Its followers deliver as they did with that release, so
 that a cluster without a controller stays readable during an upgrade.
@@ -78,14 +80,20 @@ class ErasureGuard:
 
     async def confirm(self, partition: PartitionReplica) -> None:
         """Return when the replica hides all messages whose removal has returned. Raises RpcFailedError."""
-        now = trio.current_time()
-        if now < self._lease.until:
+        if self.has_lease:
             return
         if partition.serves_as_leader:
-            if not self._lease.is_valid(now, [partition.replica_log.followed_at]):
-                await confirm_leader(partition)
-            return
+            began = trio.current_time()
+            if self._lease.is_valid(began, [partition.replica_log.followed_at]):
+                return
+            await confirm_leader(partition)
+            if partition.serves_as_leader and self._is_recent(began, partition):
+                return
         await self._confirm_with_others((partition.stream.stream_id, partition.metadata.id), str(partition))
+
+    def _is_recent(self, asked_at: float, leader: PartitionReplica) -> bool:
+        now = trio.current_time()
+        return now < asked_at + PROOF_SECONDS or self._lease.is_valid(now, [leader.replica_log.followed_at])
 
     async def confirm_partition(self, key: PartitionKey) -> None:
         """Like `confirm`, for a server that may have no replica of the partition."""
@@ -108,10 +116,10 @@ class ErasureGuard:
         """Return when the local metadata has all removals that have returned. Raises RpcFailedError."""
         if self.has_lease:
             return
-        with trio.move_on_after(PROOF_SECONDS):
+        with trio.move_on_after(PROOF_SECONDS) as proof:
             await self._controller.wait_current()
-            return
-        raise rpc_error(Reason.UNAVAILABLE, "this server cannot confirm that it knows all removals")
+        if trio.current_time() >= proof.deadline and not self.has_lease:
+            raise rpc_error(Reason.UNAVAILABLE, "this server cannot confirm that it knows all removals")
 
     async def _prove(self, key: PartitionKey) -> bool:
         """Ask the controller and the leader at once. This fails only after `PROOF_SECONDS`."""
@@ -167,6 +175,7 @@ class ErasureGuard:
         state = self._controller.state
         partitions = [stream.partitions[number] for number in partition_ids]
         leaders = {partition.leader for partition in partitions if partition.leader}
+        servers = {name for name, broker in state.brokers.items() if not broker.health.is_removed}
         followers = {
             each for partition in partitions for each in partition.replicas if each != partition.leader
         }
@@ -194,7 +203,7 @@ class ErasureGuard:
 
         # The leaders come first, because they give proofs until they have applied the removal.
         await outwait_all(leaders)
-        await outwait_all((followers | (leased - leaders)) - applied)
+        await outwait_all((followers | (servers - leaders)) - applied)
 
 
 def _knows_all(stream: StreamRecord, number: int, removals: internal_pb2.ErasureCount) -> bool:
