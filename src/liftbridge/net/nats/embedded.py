@@ -319,7 +319,9 @@ class EmbeddedNats:
         with trio.move_on_after(_READY_SECONDS):
             while process.poll() is None:
                 url = self._listed_url(process.pid)
-                if url is not None and await _greets(url):
+                # NATS lists a port only when it listens there. With TLS, it may send its INFO only after a
+                # handshake, and it logs an error for a connection that makes none.
+                if url is not None and (urlsplit(url).scheme == "tls" or await _greets(url)):
                     return url
                 await trio.sleep(_READY_POLL_INTERVAL)
         return None
@@ -409,8 +411,6 @@ async def _greets(url: str) -> bool:
     try:
         stream = await trio.open_tcp_stream(parts.hostname, parts.port)
         async with stream:
-            if parts.scheme == "tls":
-                return True  # the server may send its INFO only after the TLS handshake
             greeting = b""
             while b"\n" not in greeting:
                 received = await stream.receive_some(_LINE_MAX_BYTES)
