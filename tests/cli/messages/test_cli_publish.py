@@ -300,7 +300,7 @@ def test_json_output_of_subscribe_can_be_published(shared, stubs):
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        ("{", "docs/guides/command-line.md"),
+        ("{", "docs/reference/clients.md"),
         ("[1]", "not a JSON object"),
         ("{}", "there is no value"),
         ('{"value": 1}', "value must be a string"),
@@ -309,8 +309,8 @@ def test_json_output_of_subscribe_can_be_published(shared, stubs):
         ('{"value": "x", "partition": -1}', "not a partition number"),
         ('{"value": "x", "headers": {"a": 1}}', "header 'a'"),
         ('{"value": "x", "headers": []}', "headers must be an object"),
-        ('{"value": "\\ud800"}', "docs/guides/command-line.md"),
-        ("[" * 100_000, "docs/guides/command-line.md"),
+        ('{"value": "\\ud800"}', "docs/reference/clients.md"),
+        ("[" * 100_000, "docs/reference/clients.md"),
     ],
 )
 def test_invalid_json_message_is_rejected(shared, stubs, tmp_path, line, text):
