@@ -116,7 +116,6 @@ class MetadataController:
         self.catalog = StreamCatalog(config, self.state, broker, self.change, self.refresh)
         self._turns = OperationTurns()
         self._shared_refresh = CoalescedCall(self.refresh)
-        self.refreshed_at = -math.inf  # `state` has all operations that were committed before this time
 
     @classmethod
     async def start(
@@ -370,9 +369,7 @@ class MetadataController:
 
         Raises MetadataError when the controller does not answer within `seconds`.
         """
-        began = trio.current_time()
         await self.change(None, seconds=seconds)
-        self.refreshed_at = max(self.refreshed_at, began)
 
     async def refresh_shared(self) -> None:
         """Act like `refresh`, but share the request with concurrent callers, of which there may be many."""
