@@ -26,8 +26,9 @@ _MAX_BYTES = 64 << 20
 # A new connection sends this much without waiting. It is not the window's initial size, because probes may
 # only be far apart on a link that has proved to be fast.
 _FIRST_BYTES = 256 << 10
-# A link counts as local from the first answer within the shorter time until one that takes the longer time.
+# A link counts as local once it has answered a probe within this many seconds.
 _LOCAL_ROUND_TRIP = 0.003
+# It stops counting as local when an answer takes this long. Shorter delays may only mean a busy server.
 _NARROW_ROUND_TRIP = 0.5
 
 

@@ -74,8 +74,8 @@ class FollowerReads:
     async def confirm_removals(self, key: PartitionKey, *, follows: bool) -> None:
         """Confirm that this server has missed no removal of records that it holds. Raises RpcFailedError.
 
-        `follows` says that they come from a follower. Those of a leader need no controller, as it may go on
-        without one.
+        `follows` is true if the records come from a follower, and only the controller can then confirm. For
+        the records of a leader, its own answer is enough, so that members can read without a controller.
         """
         if follows:
             await self._guard.confirm_metadata()

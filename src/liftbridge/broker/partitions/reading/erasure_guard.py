@@ -9,7 +9,8 @@ what it has read only while it has a recent proof:
 | its lease (`core/replication/lease.py`) | the lease | nearly always, and it costs nothing |
 | it has just caught up with the controller | `PROOF_SECONDS` | after a stall |
 | its leader knows of no further removal | `PROOF_SECONDS` | by a follower or a relay without a controller |
-| it still leads (`availability.py`) | the lease | by a leader that has no controller |
+| its followers still follow it | the lease | by a leader that has no controller |
+| it has just confirmed that it leads (`availability.py`) | `PROOF_SECONDS` | by a leader without a lease |
 
 The other half is `wait_hidden`: a removal returns only after each server has applied it, or its proofs from
 before the removal have expired. That includes servers without a replica, which hold records for the members
