@@ -43,6 +43,22 @@ async def test_leader_without_nats_hands_over(cluster, leader, how):
     assert sorted(set(await read_all(cluster))) == numbers(1, 11)
 
 
+@pytest.mark.parametrize("phase", ["0", "0.5", "1", "1.5"])
+@scenario
+async def test_silent_nats_leaves_a_margin_below_the_limit_of_ten_seconds(cluster, phase):
+    await cluster.form()
+    leader = await prepare(cluster, "other")
+    async with cluster.client(*cluster.others(leader)) as client:
+
+        async def has_moved():
+            return await leader_of(client) not in (leader, "")
+
+        await trio.sleep(float(phase))
+        cluster.lose_nats(leader, "silent")
+        with within(8, "another server leads"):
+            await until(has_moved)
+
+
 @pytest.mark.parametrize("delay", ["4", "5", "6"])
 @scenario
 async def test_transfer_from_a_leader_with_silent_nats_does_not_keep_publishers_blocked(cluster, delay):

@@ -47,7 +47,7 @@ FIRST_RECONNECT_DELAY = 0.05
 MAX_RECONNECT_DELAY = 2.0
 # The reconnect backoff is reset only after a connection has lasted this long.
 STABLE_SECONDS = 5.0
-PING_INTERVAL = 2.0
+PING_INTERVAL = 1.0
 MAX_PENDING = 16 << 20
 
 _OUTDATED = (

@@ -35,8 +35,8 @@ from liftbridge.util.containment import report_failure
 FLUSH_TIMEOUT = 10.0  # seconds without any data from the NATS server
 FLUSH_TIMED_OUT = f"NATS has been silent for {FLUSH_TIMEOUT:.0f} s"
 # How many unanswered PINGs trigger a migration, and how many close the link.
-SILENT_PINGS = 2
-LOST_PINGS = 30
+SILENT_PINGS = 4
+LOST_PINGS = 60
 # Any client can crash an older server that requires no login (GHSA-q59r-vq66-pxc2). See also pyproject.toml.
 MIN_VERSION = (2, 14, 3)
 
