@@ -4,6 +4,7 @@ import pytest
 import trio
 from virtual_cluster import raw_rpc
 from virtual_cluster.bystanders import TOKEN_SECONDS, Tokens
+from virtual_cluster.nats_client import nats_subscriber
 from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import STREAM, controller_of, move, numbers, prepare, read_all, within
@@ -79,6 +80,60 @@ async def test_missing_stream_is_permanent_only_if_the_controller_confirms_it(cl
     assert reasons(await raw_rpc.call("s1", "PublishBatches", **batch("none"))) == ["PUBLISH_AGAIN"]
     with pytest.raises(CallEndedError, match="UNAVAILABLE: this server cannot confirm"):
         await raw_rpc.call("s1", "PublishBatches", **batch("none", producer=7, partition=BY_KEY))
+
+
+async def negative_acks(nats, values):
+    """Publish envelopes on NATS, and return the reasons of the stream's negative acks by value."""
+    found = {}
+    for value in values:
+        message = api_pb2.Message(value=b"%d" % value, offset=-1, ackPolicy=api_pb2.ALL)
+        message.ackInbox, message.correlationId = "acks", str(value)
+        await nats.publish(STREAM, message)
+        with trio.move_on_after(0.1):
+            while True:
+                ack = api_pb2.Ack.FromString(await nats.receive())
+                if ack.stream == STREAM and ack.ackError:
+                    found[int(ack.correlationId)] = ack.reasonCode
+    return found
+
+
+@pytest.mark.parametrize("second_stream", ["known", "unknown-to-the-leader"])
+@scenario
+async def test_message_that_a_listener_holds_gets_no_definite_refusal(cluster, second_stream):
+    await cluster.form()
+    leader = await prepare(cluster, "other")
+    async with (
+        nats_subscriber(cluster, "acks") as nats,
+        cluster.client(*cluster.others(leader)) as client,
+        trio.open_nursery() as tasks,
+    ):
+        await nats.publish(STREAM, api_pb2.Message(value=b"11", offset=-1))
+        await trio.sleep(3)
+        if second_stream == "known":
+            await client.create_stream("second", STREAM)
+        cluster.disks[leader].fill()
+        await trio.sleep(1)
+        if second_stream != "known":
+            cluster.disks[leader].delay_journal(6)
+            tasks.start_soon(client.create_stream, "second", STREAM)
+        refused = await negative_acks(nats, range(100, 200))
+        tasks.cancel_scope.cancel()
+    cluster.disks[leader].repair()
+    await trio.sleep(8)
+    assert {refused[value] for value in await read_all(cluster) if value in refused} == {"OUTCOME_UNKNOWN"}
+
+
+@scenario
+async def test_full_leader_without_listeners_refuses_definitely(cluster):
+    await cluster.form()
+    leader = await prepare(cluster, "other")
+    async with nats_subscriber(cluster, "acks") as nats:
+        cluster.disks[leader].fill()
+        refused = await negative_acks(nats, range(100, 150))
+        assert set(refused.values()) == {"UNKNOWN"}, refused
+    cluster.disks[leader].repair()
+    await trio.sleep(8)
+    assert refused.keys().isdisjoint(await read_all(cluster))
 
 
 @pytest.mark.parametrize("cause", ["offline", "offline-after-growth", "full"])

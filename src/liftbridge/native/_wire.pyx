@@ -31,7 +31,7 @@ from cpython.ref cimport PyObject
 from libc.errno cimport EAGAIN, EINTR, errno
 from libc.math cimport INFINITY
 from libc.stdlib cimport calloc, free, malloc, realloc
-from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strcspn, strlen
+from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strcmp, strcspn, strlen
 from posix.unistd cimport close as close_file, read as read_file, write as write_file
 
 from liftbridge._log cimport ATTRIBUTE_IDS, NEW_ID, NO_ID, NUMBER_NEXT, NUMBER_PASSED, crc32c_update

@@ -154,8 +154,8 @@ class Reason(str, enum.Enum):
     """Not stored, because an earlier numbered message of this producer has not arrived. Resend from the
     first unacknowledged one."""
     OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN", _WAIT, "UNKNOWN"
-    """Perhaps stored: the message was forwarded, and no ack will come. Retry with the same
-    [message id](../guides/publish.md#message-ids)."""
+    """Perhaps stored: the message was forwarded and no ack will come, or a follower may still recover it.
+    Retry with the same [message id](../guides/publish.md#message-ids)."""
     NATS_UNAVAILABLE = "NATS_UNAVAILABLE", _RECONNECT, "UNKNOWN"
     """Perhaps stored: the server is not connected to NATS. Retry with the same message id, preferably at
     another server."""

@@ -12,6 +12,7 @@ cdef struct AckEntry:
     int policy
     bint local  # whether the ack is for a publish call on this server
     bint json  # whether it is a JetStream-style ack, which has no commit timestamp
+    bint is_addressed  # whether the message was published to this stream by its name
     int64_t reception
 
 
@@ -25,6 +26,7 @@ cdef class AckEncoder:
     cdef ByteBuffer refused  # the negative acks that are ready to be sent
     cdef ByteBuffer answer  # an ack in the form of JetStream
     cdef uint64_t unsendable  # acks without a valid inbox, or too large for NATS
+    cdef object has_listeners  # see `PendingAcks.set_listeners`
 
     # Add a negative ack to `refused`, if the message has an inbox.
     cdef int refuse(self, const IncomingMessage* message, const Refusal* refusal, int64_t now) except -1 nogil
@@ -34,6 +36,8 @@ cdef class AckEncoder:
     ) noexcept nogil
 
     # Internal to this part:
+    cdef int add_refusal(self, const IncomingMessage* message, const Refusal* refusal, int64_t now) except -1 nogil
+    cdef int add_unknown_outcome(self, const IncomingMessage* message, const Refusal* refusal, int64_t now) except -1
     cdef int encode_jetstream(
         self, ByteBuffer* b, size_t base, AckEntry* entry, const IncomingMessage* message, int error,
         const uint8_t* reason, size_t reason_length, bint duplicate,

@@ -12,6 +12,18 @@ cdef enum:
 cdef int64_t MIN_TIMESTAMP = 1 << 56
 
 
+cdef inline bint may_be_recovered(const IncomingMessage* message, const Refusal* refusal) noexcept nogil:
+    """Return whether a refused message may be stored after all, if the partition has listeners (standby.pxi).
+
+    A listener holds a message whose ack may come from another stream. Its metadata may have such a stream before that
+    of the leader does, so this applies to every message that does not name its stream.
+    """
+    return (
+        refusal.error == ACK_UNKNOWN and (not message.is_addressed or message.is_no_ack)
+        and (strcmp(refusal.reason, b"UNKNOWN") == 0 or strcmp(refusal.reason, b"PUBLISH_AGAIN") == 0)
+    )
+
+
 @cython.final
 cdef class AckEncoder:
     """The encoder of one partition's acks, each of which is a complete NATS PUB command of at most `max_bytes`."""
@@ -32,15 +44,29 @@ cdef class AckEncoder:
     cdef int refuse(
         self, const IncomingMessage* message, const Refusal* refusal, int64_t now,
     ) except -1 nogil:
-        cdef AckEntry entry
         if message.outcome != NULL:
             message.outcome.refusal = refusal[0]
             if not message.outcome.has_own_inbox:
                 return 0
+        if not message.envelope.inbox_length:
+            return 0
+        if message.outcome == NULL and self.has_listeners is not None and may_be_recovered(message, refusal):
+            with gil:
+                if self.has_listeners():
+                    return self.add_unknown_outcome(message, refusal, now)
+        return self.add_refusal(message, refusal, now)
+
+    cdef int add_refusal(self, const IncomingMessage* message, const Refusal* refusal, int64_t now) except -1 nogil:
+        cdef AckEntry entry
         entry.offset = 0
-        if message.envelope.inbox_length and self.encode(&self.refused, 0, &entry, message, now, refusal, False) < 0:
-            return out_of_memory()
-        return 0
+        return out_of_memory() if self.encode(&self.refused, 0, &entry, message, now, refusal, False) < 0 else 0
+
+    cdef int add_unknown_outcome(self, const IncomingMessage* message, const Refusal* refusal, int64_t now) except -1:
+        cdef bytes text = text_with_advice(
+            "OUTCOME_UNKNOWN", without_advice(refusal.reason, refusal.text[:refusal.length])
+        )
+        cdef Refusal unknown = refusal_for(b"OUTCOME_UNKNOWN", text, ACK_UNKNOWN)
+        return self.add_refusal(message, &unknown, now)
 
     cdef int encode(
         self, ByteBuffer* b, size_t base, AckEntry* entry, const IncomingMessage* message, int64_t now,
@@ -285,6 +311,7 @@ cdef class AckQueue:
         if keep == self.count:
             return 0
         message.outcome = NULL
+        message.is_no_ack = False
         for i in range(keep, self.count):
             entry = &self.entries[i]
             envelope.inbox = self.data.data + (entry.inbox - self.base)
@@ -297,6 +324,7 @@ cdef class AckQueue:
             message.subject_length = entry.subject_length
             message.timestamp = entry.reception
             message.offset = entry.offset
+            message.is_addressed = entry.is_addressed
             encoder.refuse(&message, refusal, now)
         end = self.entries[keep - 1].end if keep > self.head else self.base
         self.count = keep

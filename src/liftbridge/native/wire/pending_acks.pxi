@@ -58,6 +58,13 @@ cdef class PendingAcks:
         self.encoder.json_data = <const uint8_t*> PyBytes_AS_STRING(name)
         self.encoder.json_length = len(name)
 
+    def set_listeners(self, has_listeners) -> None:
+        """Set the function that returns whether the partition's followers listen on NATS.
+
+        While they do, a temporary refusal of a message that they may hold reports an unknown outcome.
+        """
+        self.encoder.has_listeners = has_listeners
+
     # -- queueing
 
     cdef inline int add_stored(self, const IncomingMessage* message) except -1 nogil:
@@ -117,6 +124,7 @@ cdef class PendingAcks:
         entry.offset = offset
         entry.policy = <int> envelope.policy
         entry.reception = message.timestamp
+        entry.is_addressed = message.is_addressed
         entry.local = (
             queue.router is not None and not envelope.json and envelope.inbox_length > self.local_length
             and memcmp(envelope.inbox, self.local_data, self.local_length) == 0

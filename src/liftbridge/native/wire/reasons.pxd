@@ -42,6 +42,8 @@ cdef tuple decode_error(bytes error)
 cdef bytes error_of_refusal(const Refusal* refusal, int64_t offset)
 # Return a cause, followed by the advice for its reason.
 cdef bytes text_with_advice(reason, cause)
+# Return the cause in the result of `text_with_advice`.
+cdef str without_advice(bytes reason, bytes text)
 # Return the error for a message that is not stored and may be published again.
 cdef bytes temporary_error(str cause)
 # Return the error for a `Reason` and a text.

@@ -79,6 +79,10 @@ cdef bytes text_with_advice(reason, cause):
     return text.encode()
 
 
+cdef str without_advice(bytes reason, bytes text):
+    return text.removesuffix(text_with_advice(reason.decode(), "")).decode()
+
+
 cdef bytes temporary_error(str cause):
     return encode_error(ERROR_INTERNAL, b"PUBLISH_AGAIN", text_with_advice("PUBLISH_AGAIN", cause))
 
@@ -116,9 +120,8 @@ cdef bint needs_reconnect(bytes error) except -1:
 
 
 cdef str cause_of(bytes error):
-    cdef bytes reason, text
     _, reason, text = decode_error(error)
-    return text.removesuffix(text_with_advice(reason.decode(), "")).decode()
+    return without_advice(reason, text)
 
 
 cdef bytes with_unknown_outcome(bytes error):

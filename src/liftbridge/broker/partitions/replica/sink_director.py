@@ -39,6 +39,9 @@ class DirectedIntake(Protocol):
     standby: Standby | None
     recovery_generation: int
 
+    @property
+    def has_listeners(self) -> bool: ...
+
     def announce_no_ack(self) -> None: ...
 
 
@@ -65,6 +68,11 @@ class SinkDirector:
             self.sink.standby = None
             self.sink.records.on_no_ack = None
         self.sink = sink
+        if sink is not None:  # this stays connected, because a sink still refuses messages after a transfer
+            sink.acks.set_listeners(self._has_listeners)
+
+    def _has_listeners(self) -> bool:
+        return self._intake.has_listeners
 
     def configure(self, *, bypass: bool = False, as_records: bool = False) -> None:
         """Make the sink treat messages as the state demands.
