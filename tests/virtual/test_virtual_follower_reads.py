@@ -593,6 +593,22 @@ async def test_subscriber_of_a_follower_without_controller_gets_no_purged_messag
 
 @pytest.mark.parametrize("removal", ["purge", "skip"])
 @scenario
+async def test_removal_warns_of_a_leader_that_has_not_confirmed_it(cluster, removal):
+    def warnings():
+        return [line for line in world.lines if "may deliver" in line]
+
+    async with replicated_stream(cluster, CURSORS_ON_CONTROLLER) as client:
+        await client.set_cursor(GROUP_CURSORS + "g", STREAM, 0, 0)
+        await remove(client, removal, 1)
+        assert not warnings()
+        cluster.disks[LEADER].delay_journal(5)
+        await remove(client, removal, 2)
+        (warning,) = warnings()
+        assert f"the leader {LEADER} has not confirmed it" in warning
+
+
+@pytest.mark.parametrize("removal", ["purge", "skip"])
+@scenario
 async def test_removal_waits_only_briefly_for_a_server_that_is_down(cluster, removal):
     async with replicated_stream(cluster, CURSORS_ON_CONTROLLER) as client:
         await client.set_cursor(GROUP_CURSORS + "g", STREAM, 0, 0)

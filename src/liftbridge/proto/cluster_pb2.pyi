@@ -578,10 +578,12 @@ class PurgedPartition(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., first: _Optional[int] = ..., removed: _Optional[int] = ...) -> None: ...
 
 class PurgeStreamResponse(_message.Message):
-    __slots__ = ("partitions",)
+    __slots__ = ("partitions", "warnings")
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     partitions: _containers.RepeatedCompositeFieldContainer[PurgedPartition]
-    def __init__(self, partitions: _Optional[_Iterable[_Union[PurgedPartition, _Mapping]]] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, partitions: _Optional[_Iterable[_Union[PurgedPartition, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DeleteMessagesRequest(_message.Message):
     __slots__ = ("stream", "partition", "offsets", "key", "stream_id")
@@ -908,16 +910,18 @@ class SkipMessageRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class SkipMessageResponse(_message.Message):
-    __slots__ = ("stream", "partition", "offset", "consumer")
+    __slots__ = ("stream", "partition", "offset", "consumer", "warnings")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     offset: int
     consumer: str
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., consumer: _Optional[str] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., consumer: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeReadersRequest(_message.Message):
     __slots__ = ("stream", "partitions", "positions_only")

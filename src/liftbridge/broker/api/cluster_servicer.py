@@ -221,4 +221,4 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def PurgeStream(
         self, input_message: cluster_pb2.PurgeStreamRequest, request: RpcRequest
     ) -> cluster_pb2.PurgeStreamResponse:
-        return cluster_pb2.PurgeStreamResponse(partitions=await self._purger.purge(input_message))
+        return await self._purger.purge(input_message)

@@ -42,6 +42,7 @@ from liftbridge.broker.erasure.answers import (
     ErasureRequestHandler,
 )
 from liftbridge.broker.partitions.maintenance.erased_keys import erased_key
+from liftbridge.broker.partitions.reading.erasure_guard import SILENT_LEADER_RISK
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import NoResponse, answered
 from liftbridge.broker.services import ServiceRegistry
@@ -192,7 +193,7 @@ class EraseHandler:
             nursery.start_soon(ask_others)
             states = await self._states(stream, metadata, offsets, wait)
         if metadata.leader and states[metadata.leader].hindrance == _SILENT:
-            reason = f"{_SILENT}; if it runs, it may deliver the messages until it reaches the controller"
+            reason = f"{_SILENT}; {SILENT_LEADER_RISK}"
             states[metadata.leader] = internal_pb2.ErasureAnswer(hindrance=reason)
         return states | former
 

@@ -142,9 +142,13 @@ class GroupAdmin:
             SkipMessageOperation(stream.name, stream.stream_id, name, number, request.offset, epoch)
         )
         assert isinstance(changed, StreamRecord), changed
-        await self._guard.wait_hidden(changed, [number])
+        warnings = await self._guard.wait_hidden(changed, [number])
         return cluster_pb2.SkipMessageResponse(
-            stream=stream.name, partition=number, offset=request.offset, consumer=owners_of(group).get(where)
+            stream=stream.name,
+            partition=number,
+            offset=request.offset,
+            consumer=owners_of(group).get(where),
+            warnings=warnings,
         )
 
     # -- resetting ---------------------------------------------------------------------------------------

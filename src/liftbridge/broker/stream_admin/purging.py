@@ -8,7 +8,8 @@ Invariants:
 - A purge removes only messages that were committed when it was requested.
 - A purge never splits an append.
 - Either all partitions of a request are purged or none.
-- When a call returns, no replica delivers the messages any more (`partitions/reading/erasure_guard.py`).
+- When a call returns, no replica delivers the messages any more (`partitions/reading/erasure_guard.py`),
+  unless the response has a warning about its leader.
 
 Tests: tests/system/server/test_server_stream_changes.py.
 """
@@ -62,7 +63,7 @@ class StreamPurger:
         self._guard = services[PartitionService].erasure_guard
         self._requests.serve(PLAN_PURGE, self._answer_plan)
 
-    async def purge(self, request: cluster_pb2.PurgeStreamRequest) -> Sequence[cluster_pb2.PurgedPartition]:
+    async def purge(self, request: cluster_pb2.PurgeStreamRequest) -> cluster_pb2.PurgeStreamResponse:
         """Remove the oldest messages of partitions, and return the result for each partition."""
         check_purge_stream(request.stream)
         await self._controller.refresh()
@@ -82,18 +83,19 @@ class StreamPurger:
             for position in positions
             if position.before > position.first
         )
+        response = cluster_pb2.PurgeStreamResponse()
         if purges and not request.dry_run:
             changed = await self._controller.propose(
                 PurgeStreamOperation(stream.name, stream.stream_id, purges)
             )
             assert isinstance(changed, StreamRecord), changed
-            await self._guard.wait_hidden(changed, [purge.partition for purge in purges])
-        return [
-            cluster_pb2.PurgedPartition(
+            numbers = [purge.partition for purge in purges]
+            response.warnings.extend(await self._guard.wait_hidden(changed, numbers))
+        for position in positions:
+            response.partitions.add(
                 partition=position.partition, first=position.before, removed=position.before - position.first
             )
-            for position in positions
-        ]
+        return response
 
     async def _plan(self, stream: StreamRecord, limits: _PurgeLimits) -> Sequence[internal_pb2.PurgePosition]:
         """Ask the leaders up to which offset each partition can be purged. Paused partitions are resumed."""

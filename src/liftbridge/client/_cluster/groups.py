@@ -13,6 +13,7 @@ from datetime import datetime
 from typing import Any, Literal
 
 from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
+from liftbridge.client._streams.stream_subjects import log_warnings
 from liftbridge.client._subscribe.coverage import period_between, report_uncovered
 from liftbridge.client.values import Timestamp, nanoseconds_of
 from liftbridge.proto import cluster_pb2
@@ -246,7 +247,9 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
         request = cluster_pb2.SkipMessageRequest(
             group=group, stream=stream, partition=partition, offset=offset
         )
-        return dataclass_of(SkippedMessage, await self._call("SkipMessage", request, timeout))
+        response = await self._call("SkipMessage", request, timeout)
+        log_warnings(response)
+        return dataclass_of(SkippedMessage, response)
 
 
 def group_of(found: Any, now_ns: int = 0) -> ConsumerGroup:

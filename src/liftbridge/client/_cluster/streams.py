@@ -317,6 +317,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
 
     async def _purge(self, request: Any, timeout: float | None) -> tuple[PurgedPartition, ...]:
         response = await self._call("PurgeStream", request, timeout)
+        log_warnings(response)
         return tuple(
             PurgedPartition(each.partition, each.first, each.removed) for each in response.partitions
         )

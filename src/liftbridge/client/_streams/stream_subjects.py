@@ -56,7 +56,9 @@ def log_warnings(
     response: api_pb2.CreateStreamResponse
     | cluster_pb2.EditStreamResponse
     | cluster_pb2.AddPartitionsResponse
-    | cluster_pb2.BeginRestoreResponse,
+    | cluster_pb2.BeginRestoreResponse
+    | cluster_pb2.PurgeStreamResponse
+    | cluster_pb2.SkipMessageResponse,
 ) -> None:
     """Log the server's warnings about a stream."""
     for warning in response.warnings:

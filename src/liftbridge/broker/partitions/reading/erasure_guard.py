@@ -14,8 +14,8 @@ what it has read only while it has a recent proof:
 
 The other half is `wait_hidden`: a removal returns only after each server has applied it, or its proofs from
 before the removal have expired. That includes servers without a replica, which hold records for the members
-of groups. The exception is a leader that does not answer, which may go on without a controller; an erasure
-names it in its result. Commits deliver messages directly only under the first proof
+of groups. The exception is a leader that does not answer, which may go on without a controller, so the result
+of the removal names it. Commits deliver messages directly only under the first proof
 (`native/replication/delivery.pxi`).
 
 A leader of a release before 0.9.0 gives no proofs. Its followers deliver as they did with that release, so
@@ -50,6 +50,7 @@ from liftbridge.protocol.reasons import Reason
 
 ERASURE_COUNT = PeerRequest("streams.erasure_count", internal_pb2.ErasureQuestion, internal_pb2.ErasureCount)
 PROOF_SECONDS = 0.5
+SILENT_LEADER_RISK = "if it runs, it may deliver the messages until it reaches the controller"
 # Allows for a clock that runs slower on the server whose proof has to expire.
 _DRIFT_FACTOR = 1.1
 
@@ -171,8 +172,11 @@ class ErasureGuard:
 
     # -- for removals
 
-    async def wait_hidden(self, stream: StreamRecord, partition_ids: Iterable[int]) -> None:
-        """Wait until no server delivers what the local metadata lists as removed from these partitions."""
+    async def wait_hidden(self, stream: StreamRecord, partition_ids: Iterable[int]) -> list[str]:
+        """Wait until no server delivers what the local metadata lists as removed from these partitions.
+
+        Returns a warning for each of their leaders that has not answered, and so may still deliver it.
+        """
         state = self._controller.state
         partitions = [stream.partitions[number] for number in partition_ids]
         leaders = {partition.leader for partition in partitions if partition.leader}
@@ -205,6 +209,10 @@ class ErasureGuard:
         # The leaders come first, because they give proofs until they have applied the removal.
         await outwait_all(leaders)
         await outwait_all((followers | (servers - leaders)) - applied)
+        return [
+            f"the change is committed, but the leader {broker} has not confirmed it; {SILENT_LEADER_RISK}"
+            for broker in sorted(leaders - applied)
+        ]
 
 
 def _knows_all(stream: StreamRecord, number: int, removals: internal_pb2.ErasureCount) -> bool:
