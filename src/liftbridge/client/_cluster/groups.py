@@ -235,7 +235,8 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
         """Omit one message from what a group receives, even while it has members. Other readers still get it.
 
         A member that has already received the message gets past it when it subscribes again, as after a
-        restart. Resetting or deleting the group's position undoes the skip.
+        restart. Resetting or deleting the group's position undoes the skip. A warning is logged if the
+        partition's leader has not confirmed the skip.
 
         Args:
             stream: Defaults to the group's only stream.

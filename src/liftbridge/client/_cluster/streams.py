@@ -269,7 +269,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
         """Remove the oldest messages of a stream. Their offsets are not reused.
 
         Pass exactly one of `before_offset`, `before_time` and `everything`. Uncommitted messages, and those
-        that arrive during the call, are kept.
+        that arrive during the call, are kept. A warning is logged if a leader has not confirmed the purge.
 
         Args:
             before_offset: Remove the messages below this offset, or below an offset for each partition.

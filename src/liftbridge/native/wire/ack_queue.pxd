@@ -12,7 +12,7 @@ cdef struct AckEntry:
     int policy
     bint local  # whether the ack is for a publish call on this server
     bint json  # whether it is a JetStream-style ack, which has no commit timestamp
-    bint is_addressed  # whether the message was published to this stream by its name
+    bint may_be_held  # that of its `IncomingMessage`
     int64_t reception
 
 

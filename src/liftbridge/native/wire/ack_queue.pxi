@@ -12,15 +12,10 @@ cdef enum:
 cdef int64_t MIN_TIMESTAMP = 1 << 56
 
 
-cdef inline bint may_be_recovered(const IncomingMessage* message, const Refusal* refusal) noexcept nogil:
-    """Return whether a refused message may be stored after all, if the partition has listeners (standby.pxi).
-
-    A listener holds a message whose ack may come from another stream. Its metadata may have such a stream before that
-    of the leader does, so this applies to every message that does not name its stream.
-    """
-    return (
-        refusal.error == ACK_UNKNOWN and (not message.is_addressed or message.is_no_ack)
-        and (strcmp(refusal.reason, b"UNKNOWN") == 0 or strcmp(refusal.reason, b"PUBLISH_AGAIN") == 0)
+cdef inline bint is_leader_failure(const Refusal* refusal) noexcept nogil:
+    """Return whether a refusal is caused by the leader's state, so that a recovery could still store the message."""
+    return refusal.error == ACK_UNKNOWN and (
+        strcmp(refusal.reason, b"UNKNOWN") == 0 or strcmp(refusal.reason, b"PUBLISH_AGAIN") == 0
     )
 
 
@@ -50,7 +45,7 @@ cdef class AckEncoder:
                 return 0
         if not message.envelope.inbox_length:
             return 0
-        if message.outcome == NULL and self.has_listeners is not None and may_be_recovered(message, refusal):
+        if message.may_be_held and self.has_listeners is not None and is_leader_failure(refusal):
             with gil:
                 if self.has_listeners():
                     return self.add_unknown_outcome(message, refusal, now)
@@ -311,7 +306,6 @@ cdef class AckQueue:
         if keep == self.count:
             return 0
         message.outcome = NULL
-        message.is_no_ack = False
         for i in range(keep, self.count):
             entry = &self.entries[i]
             envelope.inbox = self.data.data + (entry.inbox - self.base)
@@ -324,7 +318,7 @@ cdef class AckQueue:
             message.subject_length = entry.subject_length
             message.timestamp = entry.reception
             message.offset = entry.offset
-            message.is_addressed = entry.is_addressed
+            message.may_be_held = entry.may_be_held
             encoder.refuse(&message, refusal, now)
         end = self.entries[keep - 1].end if keep > self.head else self.base
         self.count = keep

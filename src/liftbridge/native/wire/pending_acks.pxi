@@ -59,9 +59,9 @@ cdef class PendingAcks:
         self.encoder.json_length = len(name)
 
     def set_listeners(self, has_listeners) -> None:
-        """Set the function that returns whether the partition's followers listen on NATS.
+        """Set the function that returns whether the partition's followers may be listening on NATS.
 
-        While they do, a temporary refusal of a message that they may hold reports an unknown outcome.
+        While they may, a temporary refusal of a message that they could hold reports an unknown outcome.
         """
         self.encoder.has_listeners = has_listeners
 
@@ -124,7 +124,7 @@ cdef class PendingAcks:
         entry.offset = offset
         entry.policy = <int> envelope.policy
         entry.reception = message.timestamp
-        entry.is_addressed = message.is_addressed
+        entry.may_be_held = message.may_be_held
         entry.local = (
             queue.router is not None and not envelope.json and envelope.inbox_length > self.local_length
             and memcmp(envelope.inbox, self.local_data, self.local_length) == 0

@@ -10,12 +10,20 @@ Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cl
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import Protocol
 
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.standby import Standby
 from liftbridge.core.replication.nats_intake import LEADING, QUEUEING, IntakeState
-from liftbridge.native._wire import BatchCommitter, NatsParser, PartitionSink, ProtocolError, StandbyMode
+from liftbridge.native._wire import (
+    BatchCommitter,
+    MessageClassifier,
+    NatsParser,
+    PartitionSink,
+    ProtocolError,
+    StandbyMode,
+)
 from liftbridge.protocol.reasons import Reason
 
 _STANDBY_MODES = {
@@ -63,16 +71,18 @@ class SinkDirector:
         self.refused_before_queueing = 0
 
     def set_sink(self, sink: PartitionSink | None) -> None:
-        """Replace the sink, and disconnect the previous one from the standby and the intake."""
+        """Replace the sink. The previous one no longer uses the standby or announces no-ack messages."""
         if self.sink is not None:
             self.sink.standby = None
             self.sink.records.on_no_ack = None
         self.sink = sink
-        if sink is not None:  # this stays connected, because a sink still refuses messages after a transfer
-            sink.acks.set_listeners(self._has_listeners)
+        if sink is not None:  # never undone, because a detached sink still refuses messages in a transfer
+            sink.acks.set_listeners(partial(self._may_have_listeners, sink.classifier))
 
-    def _has_listeners(self) -> bool:
-        return self._intake.has_listeners
+    def _may_have_listeners(self, classifier: MessageClassifier) -> bool:
+        """On a shared subject, followers may begin to listen before this leader hears of it."""
+        is_replicated = len(self._intake.replica.metadata.replicas) > 1
+        return self._intake.has_listeners or (is_replicated and classifier.shares_envelope_acks)
 
     def configure(self, *, bypass: bool = False, as_records: bool = False) -> None:
         """Make the sink treat messages as the state demands.
