@@ -47,7 +47,7 @@ def result(row: Row, passed: dict[str, bool]) -> str:
     if row.reason:
         return row.reason
     outcome = {True: PASS, False: FAILS, None: NOT_RUN}[passed.get(row.test)]
-    return f"{outcome}; {row.note}" if row.note else outcome
+    return f"{outcome}. {row.note}" if row.note else outcome
 
 
 def document(passed: dict[str, bool]) -> str:

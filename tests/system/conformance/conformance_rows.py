@@ -36,89 +36,163 @@ def _area(name: str, *rows: tuple[str, ...]) -> list[Row]:
 
 
 _FORWARDED = (
-    "[forwarded](../operations/proxies.md#one-address), where the original answers `FAILED_PRECONDITION`"
+    "The call is [forwarded](../operations/proxies.md#one-address) to the leader, whereas the original "
+    "answers `FAILED_PRECONDITION`."
 )
 
 STREAMS = _area(
     "Streams and partitions",
-    ("Create a stream", "1.0", "create; `FetchMetadata` lists name, subject, creation time"),
-    ("Unique name", "1.0", "create twice: `ALREADY_EXISTS`, with another subject, too"),
-    ("Reserved names", "1.8", "create or delete `__cursors`, `__activity`: `INVALID_ARGUMENT`"),
-    ("Subject validation", "1.0", "`foo bar`, empty, `a..b`: `INVALID_ARGUMENT`"),
-    ("Several streams per subject", "1.0", "two streams on one subject, one NATS message: both store it"),
-    ("Wildcard subjects", "1.0", "publish to `foo.a` by NATS: `foo.*` and `foo.>` store it with its subject"),
+    (
+        "Create a stream",
+        "1.0",
+        "After a stream is created, `FetchMetadata` lists its name, subject and creation time.",
+    ),
+    (
+        "Unique name",
+        "1.0",
+        "Creating a second stream with the same name fails with `ALREADY_EXISTS`, even if its subject "
+        "differs.",
+    ),
+    (
+        "Reserved names",
+        "1.8",
+        "Creating or deleting `__cursors` or `__activity` fails with `INVALID_ARGUMENT`.",
+    ),
+    (
+        "Subject validation",
+        "1.0",
+        "Creating a stream with an empty or malformed subject, such as `foo bar` or `a..b`, fails with "
+        "`INVALID_ARGUMENT`.",
+    ),
+    (
+        "Several streams per subject",
+        "1.0",
+        "Two streams have the same subject, and both store a NATS message that is published to it.",
+    ),
+    (
+        "Wildcard subjects",
+        "1.0",
+        "Streams on `foo.*` and `foo.>` both store a NATS message sent to `foo.a`. The stored message keeps "
+        "the subject `foo.a`.",
+    ),
     (
         "Load-balance group",
         "1.0",
-        "two streams in a group, 100 NATS messages: 100 in total; other groups get copies",
+        "Two streams in one group share 100 NATS messages, so that each message is stored once. A stream "
+        "outside the group stores all 100.",
     ),
     (
         "Partitions",
         "1.0",
-        "3 partitions, publish to each subject by NATS: the right partition stores it; a fourth: none",
+        "Each of three partitions stores the NATS message sent to its own subject. A message sent to the "
+        "subject of a fourth partition is not stored.",
         "",
-        "partition 0 of a new stream also records [`<subject>.0`](../guides/publish.md#partitioning), "
-        "which the original ignores",
+        "Partition 0 of a new stream also records [`<subject>.0`](../guides/publish.md#partitioning), which "
+        "the original ignores.",
     ),
     (
         "Replication factor",
         "1.0",
-        "more than the number of servers: `INVALID_ARGUMENT`; -1: all servers; 0: 1",
+        "A factor above the number of servers fails with `INVALID_ARGUMENT`. A factor of -1 puts a replica "
+        "on every server, and 0 means one replica.",
     ),
-    ("Replica placement by load", "1.5", "many streams: about the same number on each server"),
+    (
+        "Replica placement by load",
+        "1.5",
+        "Twelve streams with two replicas each are created on three servers. Every server holds eight "
+        "replicas and leads four.",
+    ),
     (
         "Delete a stream",
         "1.0",
-        "not in the metadata, directory deleted, subscriber gets `NOT_FOUND`; created again: offsets from 0",
+        "Deleting a stream removes its metadata and directory, and ends its subscription with `NOT_FOUND`. "
+        "A new stream with the same name starts at offset 0.",
         "",
-        "directories are named by the UUID of a stream",
+        "A stream's directory is named after the stream's UUID.",
     ),
-    ("Per-stream settings", "1.2", "retention of 10 messages on one stream; others keep all"),
+    (
+        "Per-stream settings",
+        "1.2",
+        "A stream with a retention limit of 10 messages keeps the last 10 of 15. Another stream on the same "
+        "server keeps all 15.",
+    ),
     (
         "Pause",
         "1.0",
-        "`paused` is true, `FetchPartitionMetadata` and the subscriber get `FAILED_PRECONDITION`",
+        "The metadata reports a paused partition as `paused`. Its subscriptions and "
+        "`FetchPartitionMetadata` fail with `FAILED_PRECONDITION`.",
     ),
-    ("Resume by publish", "1.0", "publish with ack: it arrives, `paused` is false, old data is readable"),
-    ("ResumeAll", "1.0", "pause two with it, publish to one: both resumed; without it only the one"),
-    ("Resume by subscribe", "1.3", "pause, subscribe with resume: delivers"),
+    (
+        "Resume by publish",
+        "1.0",
+        "A gRPC publish to a paused partition is acked and clears `paused`. The old and the new message can "
+        "both be read.",
+    ),
+    (
+        "ResumeAll",
+        "1.0",
+        "If two partitions are paused with `resumeAll`, a publish to one resumes both. Without the flag, "
+        "only that partition resumes.",
+    ),
+    (
+        "Resume by subscribe",
+        "1.3",
+        "A subscription with `resume` set resumes a paused partition and receives its messages.",
+    ),
     (
         "Auto-pause",
         "1.3",
-        "200 ms: paused after that time, not earlier; by `autoPauseTime` and by the setting",
+        "With an auto-pause time of 200 ms, an idle partition pauses, but not before that time has passed. "
+        "The test sets the time per stream (`autoPauseTime`) and per server (`streams.auto.pause.time`).",
     ),
-    ("Auto-pause exemption", "1.3", "active during a subscription, paused after it"),
-    ("Pause survives restart", "1.0", "pause, restart: still `paused`; a publish resumes"),
+    (
+        "Auto-pause exemption",
+        "1.3",
+        "With `autoPauseDisableIfSubscribers`, an idle partition stays active while it has a subscriber. It "
+        "pauses after the subscription ends.",
+    ),
+    (
+        "Pause survives restart",
+        "1.0",
+        "Paused partitions are still `paused` after a restart, and a publish resumes them.",
+    ),
     (
         "Readonly",
         "1.3",
-        "publish: `FAILED_PRECONDITION`, `READONLY`; subscribers end: `RESOURCE_EXHAUSTED`; undone: "
-        "writable; the same after a pause and after a restart",
+        "On a readonly partition, `Publish` fails with `FAILED_PRECONDITION`, `PublishAsync` reports "
+        "`READONLY`, and subscriptions end with `RESOURCE_EXHAUSTED`. The flag survives a pause and a "
+        "restart, and clearing it allows writes again.",
         "",
-        "NATS and `PublishToSubject` get the negative ack `UNKNOWN` with a reason; the original sends none",
+        "NATS publishers and `PublishToSubject` get the negative ack `UNKNOWN` with a reason, whereas the "
+        "original sends no ack.",
     ),
     (
         "Minimum ISR",
         "1.0, per stream 1.3",
-        "fewer in-sync replicas: no ack `ALL`, but `LEADER`; subscribers see nothing new",
+        "With too few in-sync replicas (ISR), a publish is acked under the policy `LEADER`, but not under "
+        "`ALL`. Subscribers receive nothing new.",
         "",
-        "a minimum above the number of replicas counts as that number, whereas the original then commits "
-        "nothing",
+        "A minimum above the number of replicas is lowered to that number, whereas the original then "
+        "commits nothing.",
     ),
     (
         "Optimistic concurrency",
         "1.5",
-        "expect 0: stored; 0 again: `INCORRECT_OFFSET`; -1: stored; policy `NONE`: `BAD_REQUEST`",
+        "A publish that expects offset 0 is stored the first time and gets `INCORRECT_OFFSET` the second "
+        "time, while an expected offset of -1 skips the check. The ack policy `NONE` is refused with "
+        "`BAD_REQUEST`.",
         "",
         "`streams.concurrency.control` sets the default for streams, whereas the original ignores that key. "
-        "`PublishToSubject` checks no offset, whereas the original expects offset 0",
+        "`PublishToSubject` checks no offset, whereas the original expects offset 0.",
     ),
     (
         "Encryption at rest",
         "1.6",
-        "a text is not readable in the files, a subscriber gets it; without a key `FAILED_PRECONDITION`",
+        "A subscriber can read a published text, but no data file contains it in clear. Creating an "
+        "encrypted stream on a server without an encryption key fails with `FAILED_PRECONDITION`.",
         "",
-        "keys and headers are encrypted, too; with `streams.encryption` the server needs a key to start",
+        "Message keys and headers are encrypted too. With `streams.encryption` set, the server does not "
+        "start without an encryption key.",
     ),
 )
 
@@ -127,19 +201,36 @@ RETENTION = _area(
     (
         "Retention by age / messages / bytes",
         "1.0",
-        "small segments: the oldest offset rises",
+        "A stream with one message per segment loses its oldest messages once it exceeds its limit. The "
+        "test tries each of the three limits.",
         "",
-        "a limit by messages or bytes also shortens segments, and applies as soon as one is full",
+        "A limit on messages or bytes also makes segments smaller, and is applied as soon as a segment is "
+        "full.",
     ),
-    ("Segment size and age", "1.0", "files appear in the directory of the partition"),
-    ("Cleaner interval", "1.0", "a short interval deletes soon, a long one later"),
+    (
+        "Segment size and age",
+        "1.0",
+        "A new segment file appears in the partition's directory when the current one reaches its maximum "
+        "size or age.",
+    ),
+    (
+        "Cleaner interval",
+        "1.0",
+        "Two streams exceed the same retention limit. The one with a cleaner interval of 10 ms is trimmed, "
+        "while the one with an interval of a day still has every message.",
+    ),
     (
         "Compaction",
         "1.0",
-        "100 messages with 3 keys: few remain, at their offsets; messages without a key stay; subscribing "
-        "between them works",
+        "Of 100 messages, only the latest for each of three keys and those without a key remain, at their "
+        "original offsets. A subscription can start or stop at an offset that was removed.",
     ),
-    ("Compaction parallelism", "1.0", "`compactMaxGoroutines` and its setting are accepted"),
+    (
+        "Compaction parallelism",
+        "1.0",
+        "The server accepts the stream option `compactMaxGoroutines` and the setting "
+        "`streams.compact.max.goroutines`.",
+    ),
 )
 
 PUBLISHING = _area(
@@ -147,80 +238,106 @@ PUBLISHING = _area(
     (
         "Publish with ack",
         "1.0",
-        "with a deadline: an ack with the offset; without one: an empty answer at once",
+        "A `Publish` call with a deadline returns an ack with the message's offset. A call without a "
+        "deadline returns an empty response at once.",
         "",
-        "only an ack from the named stream or its group counts, whereas the original accepts one from any "
+        "Only an ack from the named stream or its group counts, whereas the original accepts one from any "
         "stream on the subject. The leader [stores the message "
         "itself](../internals/data-path.md#copies-for-nats), regardless of subject mappings in NATS, and "
-        "sends it on NATS only if somebody may be listening",
+        "sends it on NATS only if somebody may be listening.",
     ),
     (
         "Asynchronous publish",
         "1.2",
-        "1000 messages, 1000 responses by correlation id; half-close: clean end",
+        "Each of 1,000 messages on one `PublishAsync` call gets a response with its correlation id. The "
+        "call ends cleanly after the client closes its sending side (a half-close).",
         "",
-        "after a half-close, the server waits up to 30 s for acks instead of 5 s, and reports a missing ack "
-        "as an error",
+        "After a half-close, the server waits up to 30 s for acks instead of 5 s, and reports a missing ack "
+        "as an error.",
     ),
-    ("Asynchronous errors", "1.3", "unknown stream, then a good message on the same call: error, then ack"),
+    (
+        "Asynchronous errors",
+        "1.3",
+        "A message for an unknown stream gets an error response. The `PublishAsync` call stays open, and "
+        "the next valid message is acked.",
+    ),
     (
         "Ack policies",
         "1.0",
-        "`LEADER` and `ALL` are acked, `NONE` gets no response",
+        "Messages with the policy `LEADER` or `ALL` are acked. Messages with `NONE` are stored without an "
+        "ack.",
         "",
-        "minimum ISR shows how `LEADER` and `ALL` differ",
+        'The row "Minimum ISR" shows how `LEADER` and `ALL` differ.',
     ),
     (
         "Publish to subject",
         "1.0",
-        "two streams on the subject: stored twice, one ack; no stream and a deadline: `DEADLINE_EXCEEDED`",
+        "Both streams on a subject store the message, and `PublishToSubject` returns one ack. If no stream "
+        "records the subject, a call with a deadline fails with `DEADLINE_EXCEEDED`.",
     ),
-    ("Keys and headers", "1.0", "a subscriber gets both, and the headers `subject` and `reply`"),
+    (
+        "Keys and headers",
+        "1.0",
+        "A subscriber receives the key and the headers of a message, plus the headers `subject` and `reply` "
+        "that the server adds.",
+    ),
     (
         "Correlation id",
         "1.0",
-        "the ack has the same one, or none",
+        "An ack has the correlation id of its message, or none if the message had none.",
         "",
-        "over gRPC, it has at most 4,096 bytes",
+        "Over gRPC, a correlation id can have at most 4,096 bytes.",
     ),
     (
         "Ack inbox",
         "1.0",
-        "subscribe to it by NATS, publish: an envelope of type 1; `PublishAsync` ignores it",
+        "A NATS subscriber to the subject in `ackInbox` receives the ack as an envelope of type 1. "
+        "`PublishAsync` ignores that field.",
     ),
     (
         "Reception/commit times in acks",
         "1.3",
-        "the reception time is the message's timestamp; the commit time is not earlier",
+        "The reception time in an ack equals the timestamp of the stored message. The commit time is never "
+        "earlier than the reception time.",
     ),
     (
         "Plain NATS messages",
         "1.0",
-        "value is the payload, no key, headers `subject` and `reply`; never acked",
+        "The payload of a plain NATS message is stored as the value, with no key and with the headers "
+        "`subject` and `reply`. The message is not acked, even if it has a reply subject.",
         "",
         "NATS headers become headers of the message, whereas the original drops them. A message with a "
-        "repeated `Nats-Msg-Id` is stored only once",
+        "repeated `Nats-Msg-Id` is stored only once.",
     ),
-    ("Envelope", "1.0", "with and without CRC; with a wrong CRC, length or type: a plain message"),
+    (
+        "Envelope",
+        "1.0",
+        "The server decodes an envelope with or without a CRC. An envelope with a wrong CRC, length or type "
+        "is stored as a plain message.",
+    ),
     (
         "Maximum message size",
         "1.5",
-        "limit 1024, 2000 bytes: `INVALID_ARGUMENT`, `BAD_REQUEST`, negative ack `TOO_LARGE`",
+        "With a limit of 1,024 bytes, a message of 2,000 bytes is refused. `Publish` fails with "
+        "`INVALID_ARGUMENT`, `PublishAsync` reports `BAD_REQUEST`, and `PublishToSubject` and NATS "
+        "publishers get the negative ack `TOO_LARGE`.",
     ),
     (
         "Batching",
         "1.0",
-        "with `batch.max.time` of 1 s an ack takes that long, unless the batch is full",
+        "With `batch.max.time` set to 1 s, a single message waits that long for its ack. A full batch is "
+        "acked without waiting.",
     ),
     (
         "Partitioners",
         "1.0",
-        "by key, round robin, custom",
-        "part of clients: `tests/client/publish/test_client_partitioners.py`; `RoundRobin` begins at a "
-        "random partition, where go-liftbridge begins at 0; the partition -2 lets the "
-        "server [choose by key](../guides/publish.md#partitioning), where the original has "
-        "`NOT_FOUND`; a [keyed stream](../guides/keyed-streams.md#keys-and-partitions) routes partition 0 by "
-        "key, and refuses other wrong partitions",
+        "A client chooses the partition by key, by round robin or with a custom partitioner.",
+        "Partitioners belong to the client and are tested in "
+        "`tests/client/publish/test_client_partitioners.py`. `RoundRobin` begins at a random partition, "
+        "whereas go-liftbridge begins at 0. Publishing to partition -2 lets the server [choose by "
+        "key](../guides/publish.md#partitioning), whereas the original answers `NOT_FOUND`. A [keyed "
+        "stream](../guides/keyed-streams.md#keys-and-partitions) routes a message for partition 0 by its "
+        "key, and refuses a message for any other partition that does not match the key.",
     ),
 )
 
@@ -229,39 +346,52 @@ SUBSCRIBING = _area(
     (
         "Subscribe and tail",
         "1.0",
-        "handshake, old messages, then new ones",
+        "After the empty handshake message, a subscriber receives the stored messages and then new ones as "
+        "they are published.",
         "",
-        "the server sends [heartbeats](../guides/other-languages.md#heartbeats), but only to a client that "
-        "asks for them",
+        "The server sends [heartbeats](../guides/other-languages.md#heartbeats), but only to a client that "
+        "asks for them.",
     ),
     (
         "Start positions",
         "1.0",
-        "new, offset, earliest, latest, time; beyond the end, below the oldest, negative",
+        "A subscription can start with new messages only, at an offset, at a time, or at the earliest or "
+        "latest message. An offset beyond the end waits for the next message, and one that is negative or "
+        "no longer stored starts at the oldest.",
     ),
     (
         "Stop positions",
         "1.4",
-        "offset, latest, time: `RESOURCE_EXHAUSTED` after the right message; empty and latest: at once",
+        "A subscription ends with `RESOURCE_EXHAUSTED` when it reaches its stop position, which is an "
+        "offset, a time or the latest message. On an empty partition, a subscription that stops at the "
+        "latest message ends at once.",
     ),
     (
         "Only committed messages",
         "1.0",
-        "with too few in-sync replicas nothing is delivered, from any start position",
+        "Messages that are stored but not committed, because too few replicas are in sync, are not "
+        "delivered from any start position.",
     ),
     (
         "Read from a replica",
         "1.0",
-        "a leader ignores the flag",
+        "The leader serves a subscription with `readISRReplica` like any other subscription.",
     ),
     (
         "Reverse order",
         "26.01.1",
-        "offsets descend to the oldest, then the call ends",
+        "A reverse subscription delivers messages in descending order of offset, and ends after the oldest "
+        "one.",
         "",
-        "field 12 of `SubscribeRequest`; ends with `RESOURCE_EXHAUSTED`",
+        "Field 12 of `SubscribeRequest` selects reverse order, and the call ends with `RESOURCE_EXHAUSTED`.",
     ),
-    ("Subscribe at any server", "1.0", "a follower delivers the leader's subscription", "", _FORWARDED),
+    (
+        "Subscribe at any server",
+        "1.0",
+        "A follower accepts a subscription to a partition that another server leads.",
+        "",
+        _FORWARDED,
+    ),
 )
 
 METADATA = _area(
@@ -269,77 +399,118 @@ METADATA = _area(
     (
         "Cluster metadata",
         "1.0",
-        "broker, streams, partitions, leaders, ISR; unknown stream or group: an entry with an error",
+        "`FetchMetadata` lists the broker, the streams, and each partition with its leader and ISR. An "
+        "unknown stream or group gets an entry with an error code.",
     ),
     (
         "Broker list cache",
         "1.0",
-        "stop a server: the list stays until the age has passed",
+        "When one of three servers is killed, it disappears from the list of brokers. It is listed again "
+        "after it restarts.",
         "",
-        "a stopped server leaves the list at once: there is no cache",
+        "This server has no cache, so a stopped server leaves the list at once. The original lists it until "
+        "the cache expires.",
     ),
     (
         "Partition metadata",
         "1.3",
-        "-1 and -1, then rising; unknown: `NOT_FOUND`",
+        "The high watermark and the newest offset are both -1 for an empty partition, and rise with each "
+        "message. Asking for an unknown stream or partition fails with `NOT_FOUND`.",
     ),
     (
         "Creation and event times, readonly flag",
         "1.4",
-        "0 at first, set by publish, pause, readonly; the first time stays, the latest changes",
+        "The metadata has the creation time, the readonly flag, and the first and latest time of a publish, "
+        "a pause and a readonly change. These event times are 0 until the first event, and later events "
+        "move only the latest time.",
         "",
-        "times of pauses and readonly survive restarts",
+        "The times of pauses and readonly changes survive a restart.",
     ),
     (
         "Load counts per broker",
         "1.7",
-        "5 partitions: 5 and 5; paused ones do not count",
+        "A single server with five partitions reports a `partitionCount` and a `leaderCount` of 5. Paused "
+        "partitions are not counted.",
         "",
-        "counted for each answer, not cached",
+        "The counts are computed for each response, not cached.",
     ),
     (
         "Cursors",
         "1.3",
-        "none: -1; set 5, fetch 5; set 3, fetch 3; the same after a restart; off: `INTERNAL`",
+        "Fetching a cursor returns -1 if it was never set, and otherwise the offset set last, even if that "
+        "is lower (3 after 5) or the server has restarted. If cursors are disabled, setting and fetching "
+        "fail with `INTERNAL`.",
     ),
-    ("Cursor routing", "1.3", "the CRC-32 of the key selects the partition, at any server", "", _FORWARDED),
+    (
+        "Cursor routing",
+        "1.3",
+        "A cursor is stored in the partition of `__cursors` that the CRC-32 of its key selects. Any server "
+        "can set and fetch it.",
+        "",
+        _FORWARDED,
+    ),
     (
         "Cursors replication factor",
         "1.8",
-        "metadata of `__cursors`: a replica on each server",
+        "With `cursors.stream.replication.factor` set to -1 or 1, the metadata shows a replica of each "
+        "`__cursors` partition on the test's only server.",
     ),
-    ("Cursors auto-pause", "1.3", "a short time: `__cursors` is paused; fetch and set still work"),
+    (
+        "Cursors auto-pause",
+        "1.3",
+        "With an auto-pause time of 200 ms, the idle `__cursors` stream pauses. Fetching and setting a "
+        "cursor still work.",
+    ),
     (
         "Consumer groups",
         "1.8",
-        "two members, 4 partitions: 2 and 2; one leaves: the other has 4",
+        "Two members of a group get two of four partitions each. When one member leaves, the other gets all "
+        "four.",
         "",
-        "members keep partitions as far as balance allows; the original assigns all again",
+        "Members keep their partitions as far as an even distribution allows, whereas the original "
+        "reassigns all partitions.",
     ),
     (
         "Member expiry",
         "1.8",
-        "a member stops polling: the epoch changes, the other member has all partitions",
+        "When one of two members stops polling, the group's epoch changes and the other member gets all "
+        "partitions.",
     ),
-    ("Coordinator fail-over", "1.8", "kill the coordinator: another one, with a higher epoch"),
+    (
+        "Coordinator fail-over",
+        "1.8",
+        "After a group's coordinator is killed, another server coordinates the group, with a higher epoch.",
+    ),
     (
         "Fencing",
         "1.8",
-        "subscribe with epoch 2, then 1: `FAILED_PRECONDITION`; 3: the first ends with `OK`",
+        "While a group member is subscribed with epoch 2, a subscription with epoch 1 fails with "
+        "`FAILED_PRECONDITION`. A subscription with epoch 3 takes over, and the first one ends with `OK`.",
     ),
     (
         "Durable consumers",
         "1.8",
-        "a consumer sets the cursor of its group; the next one continues after it",
+        "A consumer saves its position in the group's cursor and leaves. The next consumer continues with "
+        "the following message.",
     ),
-    ("Activity stream", "1.0", "events of create, pause, resume, delete, in order"),
-    ("Readonly events", "1.3", "op 4, both ways"),
+    (
+        "Activity stream",
+        "1.0",
+        "Creating, pausing, resuming and deleting a stream each add an event to `__activity`, in that order.",
+    ),
+    (
+        "Readonly events",
+        "1.3",
+        "Setting and clearing the readonly flag each add a `SET_STREAM_READONLY` event (op 4) to "
+        "`__activity`.",
+    ),
     (
         "Group events",
         "1.9",
-        "ops 5 and 6; `expired` after a timeout",
+        "Joining and leaving a group add the events `JOIN_CONSUMER_GROUP` (op 5) and `LEAVE_CONSUMER_GROUP` "
+        "(op 6). If a member times out, its leave event has `expired` set.",
         "",
-        "the id of an event can exceed its Raft index after joins that are committed together",
+        "After several joins are committed together, the id of an event can exceed its Raft index.",
     ),
 )
 
@@ -348,152 +519,255 @@ SERVERS = _area(
     (
         "Seed bootstrap",
         "1.0",
-        "with the flag it elects itself; without it, it waits for a cluster to join",
+        "A new server with `clustering.raft.bootstrap.seed` elects itself and forms a cluster. Without the "
+        "setting, it waits for a cluster to join.",
     ),
-    ("Peer bootstrap", "1.0", "three servers with one list form a cluster"),
-    ("Automatic join", "1.0", "a fourth server appears in the metadata"),
+    ("Peer bootstrap", "1.0", "Three servers that start with the same list of peers form one cluster."),
+    (
+        "Automatic join",
+        "1.0",
+        "A fourth server starts beside a cluster of three, and appears in the metadata of every server.",
+    ),
     (
         "Two seeds detected",
         "1.0",
-        "two seeds of one namespace",
+        "A second seed server starts in the namespace of a running cluster, and then lists that cluster's "
+        "servers and itself as brokers.",
         "",
-        "the second seed finds the cluster and joins it",
+        "The second seed finds the existing cluster and joins it.",
     ),
     (
         "Namespaces",
         "1.0",
-        "two servers with two namespaces on one NATS share neither metadata nor internal streams",
+        "Two servers with different namespaces use the same NATS server. They share neither metadata nor "
+        "internal streams.",
     ),
-    ("Durable server id", "1.0", "restart with another id: metadata shows the old one"),
-    ("Limited quorum", "1.5", "non-voters do not count"),
-    ("Metadata leader fail-over", "1.0", "kill it: creating works again"),
+    (
+        "Durable server id",
+        "1.0",
+        "A server that restarts with a different `clustering.server.id` still has its original id in the "
+        "metadata.",
+    ),
+    (
+        "Limited quorum",
+        "1.5",
+        "Five servers run with a quorum size of three, so two of them do not vote. A stream can still be "
+        "created after the last two servers are killed.",
+    ),
+    (
+        "Metadata leader fail-over",
+        "1.0",
+        "After the metadata leader (the controller) is killed, streams can be created through both "
+        "remaining servers.",
+    ),
     (
         "Partition leader fail-over",
         "1.0",
-        "kill it: another server leads, nothing acked is lost",
+        "After a partition's leader is killed, another server leads the partition and delivers every acked "
+        "message.",
         "",
-        "the controller detects the dead leader, whereas in the original the followers do",
+        "The controller detects the dead leader, whereas in the original the followers do.",
     ),
-    ("ISR shrink and growth", "1.0", "stop a follower: `isr` shrinks, later grows"),
-    ("Log truncation by leader epoch", "1.0", "messages that only an isolated leader had are truncated"),
-    ("Forwarding", "1.0", "create through every server"),
+    (
+        "ISR shrink and growth",
+        "1.0",
+        "A follower that is killed leaves the partition's `isr`, and rejoins it after a restart.",
+    ),
+    (
+        "Log truncation by leader epoch",
+        "1.0",
+        "A leader stores messages while its followers are down, and is then replaced. When it returns, it "
+        "drops those messages and has the same log as the new leader.",
+    ),
+    (
+        "Forwarding",
+        "1.0",
+        "A stream can be created through each of three servers, and all three then list it.",
+    ),
     (
         "Raft tuning",
         "1.0",
-        "the settings are accepted; restart after many operations: state is intact",
+        "The server accepts the Raft settings for snapshots, cache and quorum size. Its metadata is intact "
+        "when it restarts after many operations.",
     ),
 )
 
 SEVERAL = _area(
     "Several servers",
-    ("Replication factor of several servers", "1.0", "2: two replicas; 4: `INVALID_ARGUMENT`; -1: three"),
+    (
+        "Replication factor of several servers",
+        "1.0",
+        "On three servers, a factor of 2 gives two replicas and -1 gives three. A factor of 4 fails with "
+        "`INVALID_ARGUMENT`.",
+    ),
     (
         "Minimum ISR of several servers",
         "1.0, per stream 1.3",
-        "a follower is missing: no ack `ALL`, but `LEADER`; subscribers see nothing new until it is back",
+        "While a stream that requires three in-sync replicas has only two, a publish is acked under "
+        "`LEADER`, but not under `ALL`. Subscribers receive nothing new until the missing follower is back.",
     ),
     (
         "Ack policies of several servers",
         "1.0",
-        "`ALL` waits for dead followers until they leave the ISR",
+        "After a follower is killed, a publish with the policy `ALL` is acked only once that follower has "
+        "left the ISR.",
     ),
-    ("Only committed messages of several servers", "1.0", "messages that followers lack are not delivered"),
-    ("Read from a replica of several servers", "1.0", "subscribe on a follower that is in sync"),
-    ("Cluster metadata of several servers", "1.0", "three brokers, the same answer from each"),
-    ("Partition metadata of several servers", "1.3", "a follower returns that of the leader", "", _FORWARDED),
+    (
+        "Only committed messages of several servers",
+        "1.0",
+        "While an in-sync follower is frozen, subscribers do not receive the message that it lacks. They "
+        "receive it after the follower continues.",
+    ),
+    (
+        "Read from a replica of several servers",
+        "1.0",
+        "Each in-sync follower delivers all messages to a subscription with `readISRReplica`.",
+    ),
+    (
+        "Cluster metadata of several servers",
+        "1.0",
+        "Each of three servers reports the same three brokers and the same ISR.",
+    ),
+    (
+        "Partition metadata of several servers",
+        "1.3",
+        "`FetchPartitionMetadata` returns the same newest offset on the followers as on the leader.",
+        "",
+        _FORWARDED,
+    ),
 )
 
 OPERATIONS = _area(
     "Operations and security",
-    ("Configuration file, nested or dotted", "1.0", "the same setting in three notations"),
-    ("Unknown settings refused", "1.0", "it exits and names the key"),
+    (
+        "Configuration file, nested or dotted",
+        "1.0",
+        "A retention setting has the same effect whether its key is dotted, nested or a mix of both.",
+    ),
+    (
+        "Unknown settings refused",
+        "1.0",
+        "A server with an unknown key in its configuration exits with an error that names the key.",
+    ),
     (
         "Environment overrides",
         "1.1",
-        "`LIFTBRIDGE_PORT` changes the port",
+        "Environment variables override the configuration file. For example, `LIFTBRIDGE_PORT` changes the "
+        "port.",
         "",
-        "every key has a variable, whose name may also have underscores instead of dots",
+        "Every key has a variable, whose name may also have underscores instead of dots.",
     ),
     (
         "CLI flags",
         "1.0, embedded NATS 1.5",
-        "each flag and alias; both forms of one, unknown flags, wrong values: it does not start",
+        "Each flag works in its long form and as its alias. The server does not start with both forms of "
+        "one flag, an unknown flag or an invalid value.",
     ),
     (
         "Bind and advertised address",
         "1.0",
-        "the table of first and second choices, through metadata",
+        "For seven combinations of `listen`, `host` and `port`, the test checks which address the server "
+        "binds and which it advertises in the metadata.",
         "",
-        "the original tells clients `0.0.0.0` if `host` is that",
+        "If `host` is `0.0.0.0`, the original advertises that address to clients, and this server does not.",
     ),
-    ("TLS", "1.0", "a client with the CA connects, one without TLS does not"),
-    ("Mutual TLS", "1.0", "without a certificate: refused"),
+    ("TLS", "1.0", "A client that trusts the server's CA connects. A client without TLS cannot connect."),
+    (
+        "Mutual TLS",
+        "1.0",
+        "A client with a certificate from the trusted CA connects. A client without one is refused.",
+    ),
     (
         "ACLs",
         "1.9",
-        "each action denied, then granted; a denied message of `PublishAsync` is not stored",
+        "Each action is allowed for a client that has its permission, and denied for clients that do not. A "
+        "denied message on a `PublishAsync` call is not stored.",
         "",
-        "a denied call gets `PERMISSION_DENIED`, whereas the original sends `UNKNOWN` with the same text. "
+        "A denied call gets `PERMISSION_DENIED`, whereas the original sends `UNKNOWN` with the same text. "
         "`SetCursor` needs no permission for `__cursors`, because only servers publish there. "
         "`CreateStream` also checks the NATS subject. With `tls.client.authz.groups.enabled`, using the "
         "cursors of a group needs the permission `JoinConsumerGroup` for that group. `PublishAsync` ends "
-        "with `UNAUTHENTICATED` when its [token](../operations/security.md#tokens) has expired",
+        "with `UNAUTHENTICATED` when its [token](../operations/security.md#tokens) has expired.",
     ),
     (
         "ACL reload",
         "1.9",
-        "edit the policy, SIGHUP: the denied call works",
+        "A denied call succeeds after the permission is added to the policy file and the server receives "
+        "SIGHUP.",
         "",
-        "certificates and model, too",
+        "SIGHUP also reloads the certificates and the authorization model.",
     ),
-    ("NATS login, NATS TLS", "1.0, 1.2", "a NATS server with users, one with TLS"),
+    (
+        "NATS login, NATS TLS",
+        "1.0, 1.2",
+        "The server connects to one NATS server that requires a user and password, and to another that "
+        "requires TLS.",
+    ),
     (
         "Embedded NATS",
         "1.5",
-        "a NATS client connects; the helper of gufo-liftbridge: "
-        "`tests/system/clients/test_gufo_liftbridge.py`",
+        "A NATS client connects to the embedded NATS server, and a stream stores its message. "
+        "`tests/system/clients/test_gufo_own_tests.py` also runs the test helper of gufo-liftbridge.",
     ),
     (
         "Health service",
         "1.0",
-        "`proto.API` is `SERVING`, so is the empty name; unknown ones `NOT_FOUND`",
+        "A health check returns `SERVING` for `proto.API` and for the empty service name. A check of an "
+        "unknown service fails with `NOT_FOUND`.",
         "",
-        "unlike in the original, the status follows [`/readyz`](../operations/monitoring.md#health-checks), "
-        "all other services are known too, and [reflection](../guides/other-languages.md) is offered",
+        "Unlike in the original, the status follows [`/readyz`](../operations/monitoring.md#health-checks), "
+        "and the server's other gRPC services can be checked too. The server also offers "
+        "[reflection](../guides/other-languages.md).",
     ),
-    ("Logging controls", "1.0, NATS 1.5", "levels change what is printed"),
+    (
+        "Logging controls",
+        "1.0, NATS 1.5",
+        "`logging.level` sets which levels are logged, and `logging.nats` turns the log of the embedded "
+        "NATS server on or off.",
+    ),
     (
         "Graceful shutdown",
         "1.0",
-        "SIGINT under load: exit 0, everything acked is there",
+        "A server that receives SIGINT under load exits with status 0. After a restart, it has every "
+        "message that it acked.",
         "",
-        "SIGTERM, too",
+        "SIGTERM also shuts the server down gracefully.",
     ),
     (
         "Crash recovery",
         "1.0",
-        "kill -9: acked messages are there; it starts with damaged and missing index files",
+        "After `kill -9` under load and a restart, the server has every message that it acked. It also "
+        "starts with damaged or missing index files.",
     ),
-    ("Telemetry", "26.01.1", "the keys are accepted", "", "telemetry is never sent"),
+    (
+        "Telemetry",
+        "26.01.1",
+        "The server accepts the settings `telemetry.enabled` and `telemetry.interval.seconds`.",
+        "",
+        "This server never sends telemetry.",
+    ),
     (
         "Data directory",
         "1.0",
-        "files appear there; the next start finds them",
+        "The server creates the directory named in `data.dir` and stores messages there. It finds them "
+        "again after a restart.",
         "",
-        "`liftbridge import` [takes over](../migrating.md) one of the original; a server does not "
-        "start on it",
+        "This server does not start on a data directory of the original. Use `liftbridge import` to [import "
+        "its data](../migrating.md).",
     ),
     (
         "Containers, packages, k8s manifests",
         "various",
-        "deployment aids",
-        "this server takes their variables, flags and files: `tests/broker/config/test_config_sources.py`",
+        "The original provides these as aids for deployment.",
+        "This server accepts the variables, flags and files that they use, as "
+        "`tests/broker/config/test_config_sources.py` checks.",
     ),
     (
         "Benchmark tools",
         "26.01.1",
-        "programs that produce and consume",
-        "not part of a server: `liftbridge-bench`, see `benchmarks/README.md`",
+        "The original has programs that produce and consume messages for benchmarks.",
+        "Benchmark tools are not part of a server. This project has `liftbridge-bench`, which "
+        "`benchmarks/README.md` describes.",
     ),
 )
 
@@ -511,41 +785,45 @@ ROWS: list[Row] = [
 # What the original accepts and this server refuses, with the reason.
 REFUSED = (
     (
-        "continuing a running subscription after compaction has removed a tombstone or an expired message"
-        " that it has not read",
-        "the subscriber [would keep a deleted value](../guides/consume.md#when-a-reader-has-to-reload); "
-        "it gets `OUT_OF_RANGE`",
+        "A running subscription continues after compaction has removed a tombstone or an expired message "
+        "that it has not read.",
+        "The subscriber [would keep a deleted value](../guides/consume.md#when-a-reader-has-to-reload), so "
+        "the subscription ends with `OUT_OF_RANGE`.",
     ),
     (
-        "a message whose header `Liftbridge-Delay` or `Liftbridge-Deliver-At` names a delay longer than the "
-        "retention of its stream, or than its `Nats-TTL`",
-        "the [job](queue-protocol.md#delays) would be removed before it is due",
+        "The header `Liftbridge-Delay` or `Liftbridge-Deliver-At` delays a message for longer than its "
+        "stream's retention or its own `Nats-TTL`.",
+        "The [job](queue-protocol.md#delays) would be removed before it is due.",
     ),
     (
-        "an envelope or a streamed publish request with a protobuf tag or length of more than five bytes; on "
-        "NATS, it is stored as a plain message",
-        "some protobuf libraries cannot decode it",
+        "An envelope or a streamed publish request has a protobuf tag or length that takes more than five "
+        "bytes.",
+        "Some protobuf libraries cannot decode it. If such an envelope arrives over NATS, it is stored as a "
+        "plain message.",
     ),
     (
-        "a duration without a unit that is too short to be meant, such as `604800`",
-        "the number means nanoseconds, and such a short retention would empty every stream",
+        "A duration has no unit and is implausibly short, such as `604800`.",
+        "A number without a unit means nanoseconds, and such a short retention would empty every stream.",
     ),
     (
-        "a configuration value that begins with `!`, `&` or `*` without quotes",
-        "YAML would drop the text, so that a secret, for example, would be lost",
+        "An unquoted configuration value begins with `!`, `&` or `*`.",
+        "YAML would drop the text, so that a secret, for example, would be lost.",
     ),
     (
-        "stream names with blanks, slashes and control characters",
-        "they could not be shown, typed and written in a policy; percent-encode them",
+        "A stream name contains spaces, slashes or control characters.",
+        "Such a name could not be displayed, typed or written in a policy. Percent-encode these characters.",
     ),
     (
-        "stream subjects under `$SYS`, `$JS`, `$NRG` and the namespace",
-        "NATS or the servers act on what is published there",
+        "A stream's subject is under `$SYS`, `$JS`, `$NRG` or the cluster's namespace.",
+        "NATS or the Liftbridge servers act on messages that are published to these subjects.",
     ),
-    ("an ack inbox that a stream records, with authorization", "a client could write into that stream"),
     (
-        "gRPC compression other than gzip and zstd",
-        "`UNIMPLEMENTED`. The original refuses all compression",
+        "With authorization enabled, a publish names an ack inbox that a stream records.",
+        "A client could use the ack to write into that stream.",
+    ),
+    (
+        "A gRPC call uses a compression other than gzip or zstd.",
+        "The call fails with `UNIMPLEMENTED`. The original refuses all compression.",
     ),
 )
 # Statuses that test_statuses.py has no entry for.
