@@ -115,6 +115,13 @@ def test_stream_on_the_same_subject_stores_what_it_has_not_seen(receiver):
     assert publish(receiver, 1, 9, stream="other", unacked=3) == 1
 
 
+def test_stream_on_the_same_subject_stores_late_messages_once(receiver):
+    sent = [90, 20, 21, 22, 5, 6, 91]
+    for _ in range(2):
+        offsets = [publish(receiver, 1, number, stream="other", unacked=number) for number in sent]
+        assert offsets == list(range(len(sent)))
+
+
 def test_old_message_of_an_unknown_producer_may_have_been_stored(receiver):
     """An idle producer is forgotten. Its messages of that time could be stored twice."""
     assert publish(receiver, 1, 0) == 0

@@ -288,6 +288,17 @@ def test_resent_copy_is_forgotten_when_its_original_is_committed(pair):
     assert pair.buffer.size == 0
 
 
+def test_resent_copy_is_forgotten_if_its_original_came_after_higher_numbers(pair):
+    share_subjects(pair)
+    messages = [api_pb2.Message(value=b"%d" % n, stream="other", producer=7, number=n) for n in (9, 2)]
+    newer, late = (publish_envelope(message.SerializeToString()) for message in messages)
+    pair.hear(newer, late, late)
+    pair.replicate(newer, late)
+    assert pair.held == [late]
+    pair.buffer.forget_duplicates(pair.known, 2)
+    assert pair.held == []
+
+
 def test_marked_records_pass_verification(pair):
     assert pair.store(b"plain")
     pair.leader.log.close()

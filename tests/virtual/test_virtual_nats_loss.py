@@ -2,6 +2,7 @@
 
 import pytest
 import trio
+from virtual_cluster.calls import all_values
 from virtual_cluster.raw_rpc import CallEndedError, call
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import (
@@ -140,3 +141,25 @@ async def test_publishers_get_an_error_at_a_server_whose_nats_is_silent(cluster,
     await trio.sleep(10)
     with within(1, "the call fails"), pytest.raises(CallEndedError, match="no connection to NATS"):
         await call(name, "Publish", metadata={"grpc-timeout": "5S"}, stream=STREAM, value=b"11")
+
+
+@scenario
+async def test_new_stream_stores_the_late_copies_of_a_former_leader_once(cluster):
+    """They arrive on its old connection and on its new one, after copies with higher producer numbers."""
+    await cluster.form()
+    leader = await prepare(cluster, "other")
+    async with cluster.client(*cluster.others(leader)) as client, client.publisher(STREAM) as publisher:
+        for value in numbers(11, 400):
+            await publisher.send(b"%d" % value)
+            await trio.sleep(0.05)
+            if value == 50:
+                cluster.lose_nats(leader, "silent")
+            elif value == 300:
+                await client.create_stream("second", STREAM)
+            elif value == 320:
+                cluster.network.heal()
+        await publisher.flush()
+    await trio.sleep(10)
+    stored = [int(value) for value in await all_values(cluster.others(leader)[0], stream="second")]
+    assert min(stored) < 300, "no late copy has arrived"
+    assert len(stored) == len(set(stored)), stored

@@ -17,6 +17,7 @@ cdef enum:
     # streams are asked to remember their numbers within these limits.
     MAX_LATE_SECONDS = 120
     MAX_LATE_COPIES = 1000000
+    MAX_COPY_SEQUENCES = 8  # see `find_copy`
 
 
 def copy_mark(bytes stream_id, uint32_t partition) -> bytes:
@@ -33,6 +34,19 @@ cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept no
         numbered.unacked = 0
     memcpy(&unconfirmed, mark + MARK_PARTITION + 16, 4)
     numbered.unacked = min(numbered.unacked, MAX_UNACKED) + min(unconfirmed, MAX_UNACKED)
+
+
+cdef int64_t find_copy(DeduplicationState known, uint64_t* producer, uint64_t number) noexcept nogil:
+    # The table of producers holds only ascending numbers, but a former leader's copies may arrive after those of its
+    # successor, and twice. Such a late sequence is therefore stored under an id that is derived from its producer's.
+    cdef int64_t place
+    for _ in range(MAX_COPY_SEQUENCES):
+        place = known.find_number(producer[0], number)
+        if place != NUMBER_PASSED:
+            return place
+        producer[0] = (producer[0] * 0x9E3779B97F4A7C15ULL + 1) or 1
+    producer[0] = 0
+    return NUMBER_PASSED
 
 
 cdef class NatsRepublishQueueBase:

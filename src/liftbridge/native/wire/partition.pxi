@@ -160,7 +160,7 @@ cdef class PartitionSink(SubscriptionSink):
 
     cdef bint offer_to_standby(self, IncomingMessage message, const Delivery* delivery) except -1 nogil:
         """Return whether `standby` has dealt with `message`, which is a copy because `validate` modifies it."""
-        cdef const ProducerNumber* numbered = &message.envelope.numbered
+        cdef ProducerNumber* numbered = &message.envelope.numbered
         cdef uint8_t[MAX_KEY_SUBJECT] buffer
         cdef IdFields ids
         cdef bint is_valid
@@ -174,7 +174,7 @@ cdef class PartitionSink(SubscriptionSink):
         ids.number[0] = numbered.producer
         ids.number[1] = numbered.number
         ids.has_stored_number = (
-            numbered.producer != 0 and self.records.deduplication.find_number(numbered.producer, numbered.number) >= 0
+            numbered.producer != 0 and find_copy(self.records.deduplication, &numbered.producer, numbered.number) >= 0
         )
         if is_valid:
             self.classifier.use_key_subject(&message, buffer)
@@ -248,7 +248,10 @@ cdef class PartitionSink(SubscriptionSink):
         if self.checker.readonly or self.keeping:
             numbered.producer = 0
             return False
-        place = self.records.deduplication.find_number(numbered.producer, numbered.number)
+        if message.is_addressed:
+            place = self.records.deduplication.find_number(numbered.producer, numbered.number)
+        else:
+            place = find_copy(self.records.deduplication, &numbered.producer, numbered.number)
         if place >= 0:
             self.counts.duplicate()
             self.acks.add_duplicate(message, place, False)
@@ -256,8 +259,6 @@ cdef class PartitionSink(SubscriptionSink):
         # A stream that only shares the subject may not have seen the earlier messages of the producer.
         if message.is_addressed:
             refusal = self.checker.check_number(message, place)
-        elif place == NUMBER_PASSED:
-            numbered.producer = 0  # higher numbers are already stored, so store this message without its number
         if refusal != NULL:
             self.counts.refused(1)
             self.acks.add_number_refusal(message, refusal)

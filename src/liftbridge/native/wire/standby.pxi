@@ -18,7 +18,7 @@
 # - A matched message stays until its record is committed, so that a truncation can undo the match.
 # - All buffers of a server together stay within the limit of their `StandbyMemory`.
 #
-# Uses: bytes, envelope, incoming
+# Uses: bytes, envelope, direct, incoming
 
 cdef int64_t NO_RECORD = 0x7FFFFFFFFFFFFFFF  # the offset of an unmatched message
 cdef enum:
@@ -101,7 +101,7 @@ cdef int64_t find_original(DeduplicationState known, const StandbyEntry* entry) 
         offset = known.find(headers, entry.encoded_length, key, entry.key_length, entry.timestamp)
     if offset < 0 and entry.is_numbered:
         memcpy(number, key + entry.key_length, NUMBER_BYTES)
-        offset = known.find_number(number[0], number[1])
+        offset = find_copy(known, &number[0], number[1])
     return offset
 
 
