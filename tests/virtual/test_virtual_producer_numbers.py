@@ -2,6 +2,7 @@
 
 import pytest
 import trio
+from virtual_cluster import raw_rpc
 from virtual_cluster.calls import all_values, create, send
 from virtual_cluster.disk import LOGS
 from virtual_cluster.nats import Nats
@@ -55,3 +56,21 @@ async def test_resend_after_a_gap_repeats_no_uncommitted_message(cluster):
             assert [(await each).offset for each in await publisher.send_batch(VALUES)] == [0, 1, 2]
     assert lost
     assert await all_values("s1") == VALUES
+
+
+@scenario
+async def test_recording_stream_keeps_apart_the_partitions_and_streams_of_one_producer(cluster):
+    """The numbers of a producer that names its partitions count from 0 in each of them."""
+    await cluster.form(size=1)
+    async with cluster.client() as client:
+        await client.create_stream("a", "shop.a", partitions=2)
+        await client.create_stream("b", "shop.b")
+        await client.create_stream("all", "shop.>")
+    sent = []
+    for number in range(3):
+        for stream, partition in (("a", 0), ("a", 1), ("b", 0)):
+            sent.append(value := f"{stream} {partition} {number}".encode())
+            fields = {"partition": partition, "producer": 7, "number": number, "expectedOffset": -1}
+            await raw_rpc.call("s1", "Publish", stream=stream, value=value, ackPolicy="ALL", **fields)
+    await trio.sleep(1)
+    assert await all_values("s1", "all") == sent

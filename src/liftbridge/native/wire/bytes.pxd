@@ -24,6 +24,8 @@ cdef object bytes_take(ByteBuffer* b)
 # Empty the buffer, and free its memory if that exceeds IDLE_BUFFER_BYTES.
 cdef void bytes_clear(ByteBuffer* b) noexcept nogil
 cdef int out_of_memory() except -1 nogil
+# The finalizer of SplitMix64. Stored producer ids depend on it.
+cdef uint64_t mix_bits(uint64_t value) noexcept nogil
 cdef void put_varint(ByteBuffer* b, uint64_t value) noexcept nogil
 # Write a varint of exactly `size` bytes, into space that was left for it.
 cdef void write_padded_varint(uint8_t* p, uint64_t value, int size) noexcept nogil

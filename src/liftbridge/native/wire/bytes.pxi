@@ -230,3 +230,9 @@ cdef inline void put_decimal(ByteBuffer* b, size_t value) noexcept nogil:
 
 cdef inline bint bytes_equal(const void* data, size_t length, const void* other, size_t other_length) noexcept nogil:
     return length == other_length and memcmp(data, other, length) == 0
+
+
+cdef inline uint64_t mix_bits(uint64_t value) noexcept nogil:
+    value = (value ^ (value >> 30)) * 0xBF58476D1CE4E5B9ULL
+    value = (value ^ (value >> 27)) * 0x94D049BB133111EBULL
+    return value ^ (value >> 31)

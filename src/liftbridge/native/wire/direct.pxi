@@ -27,8 +27,14 @@ def copy_mark(bytes stream_id, uint32_t partition) -> bytes:
 
 
 cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept nogil:
-    cdef uint32_t unconfirmed
-    if not numbered.producer:
+    cdef uint64_t stream
+    cdef uint32_t partition, unconfirmed
+    if numbered.producer:
+        # A client may use one id for several partitions and streams, and number its messages to each from 0.
+        memcpy(&stream, mark, 8)
+        memcpy(&partition, mark + 16, 4)
+        numbered.producer = mix_bits(numbered.producer ^ stream ^ mix_bits(partition)) or 1
+    else:
         memcpy(&numbered.producer, mark + MARK_PARTITION, 8)
         memcpy(&numbered.number, mark + MARK_PARTITION + 8, 8)
         numbered.unacked = 0
@@ -44,7 +50,7 @@ cdef int64_t find_copy(DeduplicationState known, uint64_t* producer, uint64_t nu
         place = known.find_number(producer[0], number)
         if place != NUMBER_PASSED:
             return place
-        producer[0] = (producer[0] * 0x9E3779B97F4A7C15ULL + 1) or 1
+        producer[0] = mix_bits(producer[0]) or 1
     producer[0] = 0
     return NUMBER_PASSED
 

@@ -4,7 +4,7 @@
 # It does so under a producer id that is derived from the partition count. After partitions were added, a resent
 # message therefore finds its original, wherever its key belongs now (broker/publishing/producers.py).
 #
-# Uses: envelope, request, parts, routes, outgoing, lanes, responses
+# Uses: bytes, envelope, request, parts, routes, outgoing, lanes, responses
 
 cdef enum:
     FULL_PART_BYTES = 131072
@@ -12,17 +12,10 @@ cdef enum:
     MAX_PLACED_PRODUCERS = 1024  # that one call remembers
 
 
-cdef inline uint64_t mix_bits(uint64_t value) noexcept:
-    """The finalizer of SplitMix64."""
-    value = (value ^ (value >> 30)) * 0xBF58476D1CE4E5B9ULL
-    value = (value ^ (value >> 27)) * 0x94D049BB133111EBULL
-    return value ^ (value >> 31)
-
-
 cpdef uint64_t stored_producer(uint64_t producer, bytes stream_id, uint64_t partitions, uint32_t partition) except 0:
     """Return the id under which a partition stores a producer's numbers per stream. This is part of the format.
 
-    It differs for each stream and partition, because another stream may record the copies of several.
+    It differs for each stream and partition, because an older server may record the copies of several in one stream.
     """
     cdef uint64_t stream = 0
     memcpy(&stream, <const char*> stream_id, min(<size_t> len(stream_id), sizeof(stream)))
