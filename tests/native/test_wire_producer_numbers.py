@@ -225,7 +225,7 @@ def test_offsets_of_acked_messages_are_forgotten(receiver):
 
 def upload(receiver, producer, numbers, now=NOW, unacked=10_000):
     """Store numbers with gaps, as a partition gets them from a producer that numbers them by key."""
-    fields = {"stream": "other", "producer": producer, "unacked": unacked}
+    fields = {"producer": producer, "unacked": unacked}  # a message without a stream name may leave gaps
     receiver.receive(b"".join(msg(envelope(number=number, **fields)) for number in numbers), now)
 
 

@@ -58,13 +58,15 @@ async def test_resend_after_a_gap_repeats_no_uncommitted_message(cluster):
     assert await all_values("s1") == VALUES
 
 
+@pytest.mark.parametrize("route", ["lanes", "nats"])
 @scenario
-async def test_recording_stream_keeps_apart_the_partitions_and_streams_of_one_producer(cluster):
+async def test_recording_stream_keeps_apart_the_partitions_and_streams_of_one_producer(cluster, route):
     """The numbers of a producer that names its partitions count from 0 in each of them."""
     await cluster.form(size=1)
     async with cluster.client() as client:
-        await client.create_stream("a", "shop.a", partitions=2)
-        await client.create_stream("b", "shop.b")
+        group = "balanced" if route == "nats" else ""
+        await client.create_stream("a", "shop.a", partitions=2, group=group)
+        await client.create_stream("b", "shop.b", group=group)
         await client.create_stream("all", "shop.>")
     sent = []
     for number in range(3):
