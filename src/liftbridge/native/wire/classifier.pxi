@@ -61,7 +61,6 @@ cdef class MessageClassifier:
         """Decode a delivery as `decode_incoming` does, and return False if the partition has to skip it."""
         cdef Envelope* envelope = &message.envelope
         cdef size_t header_size = delivery.header_size
-        cdef uint64_t source
         message.subject = delivery.subject
         message.subject_length = delivery.subject_length
         message.reply = delivery.reply
@@ -84,11 +83,8 @@ cdef class MessageClassifier:
             number_copy(envelope.mark, &envelope.numbered)
         message.is_addressed = self.is_own_name(envelope.stream, envelope.stream_length)
         message.is_for_another = (envelope.stream_length or envelope.mark != NULL) and not message.is_addressed
-        if message.is_for_another and envelope.mark == NULL and envelope.numbered.producer:
-            # Like `number_copy`, but only the subject tells for which partition the message was numbered.
-            source = crc32c_update(0, envelope.stream, envelope.stream_length)
-            source = source << 32 | crc32c_update(0, message.subject, message.subject_length)
-            envelope.numbered.producer = mix_bits(envelope.numbered.producer ^ mix_bits(source)) or 1
+        if message.is_for_another and envelope.mark == NULL:
+            number_relayed(envelope, message.subject, message.subject_length)
         return self.route(message)
 
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil:

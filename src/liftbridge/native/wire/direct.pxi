@@ -42,6 +42,14 @@ cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept no
     numbered.unacked = min(numbered.unacked, MAX_UNACKED) + min(unconfirmed, MAX_UNACKED)
 
 
+cdef void number_relayed(Envelope* envelope, const uint8_t* subject, size_t subject_length) noexcept nogil:
+    cdef uint64_t source
+    if envelope.numbered.producer:
+        source = crc32c_update(0, envelope.stream, envelope.stream_length)
+        source = source << 32 | crc32c_update(0, subject, subject_length)
+        envelope.numbered.producer = mix_bits(envelope.numbered.producer ^ mix_bits(source)) or 1
+
+
 cdef int64_t find_copy(DeduplicationState known, uint64_t* producer, uint64_t number) noexcept nogil:
     # The table of producers holds only ascending numbers, but a former leader's copies may arrive after those of its
     # successor, and twice. Such a late sequence is therefore stored under an id that is derived from its producer's.

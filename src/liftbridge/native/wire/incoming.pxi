@@ -2,6 +2,12 @@
 #
 # Uses: bytes, ttl, appends, envelope, reasons, jetstream, direct
 
+# Copying this is faster than a memset, which compilers turn into an instruction with a long start-up time.
+cdef Envelope PLAIN_ENVELOPE
+PLAIN_ENVELOPE.key_length = -1
+PLAIN_ENVELOPE.ttl = TTL_NONE
+
+
 cdef inline int decode_incoming(
     IncomingMessage* message, const uint8_t* payload, size_t length, bint json, ByteBuffer* headers,
 ) except -1 nogil:
@@ -20,9 +26,7 @@ cdef inline int decode_incoming(
         if envelope.mark != NULL:
             message.size -= MARK_BYTES
         return 0
-    memset(envelope, 0, sizeof(Envelope))
-    envelope.key_length = -1
-    envelope.ttl = TTL_NONE
+    envelope[0] = PLAIN_ENVELOPE
     envelope.value = payload
     envelope.value_length = length
     headers.length = 0
