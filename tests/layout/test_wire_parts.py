@@ -21,7 +21,7 @@ def code_of(name):
 
 
 def defined_in(name):
-    code = code_of(name)
+    code = re.sub(r"^\w+\.\w+ = .*", "", code_of(name), flags=re.MULTILINE)  # setting a field defines nothing
     names = set(
         re.findall(r"^(?!from |cdef enum|cdef extern)\b[^\n(=]*?(\w+)(?:[(:\[]| =|\s*$)", code, re.MULTILINE)
     )
