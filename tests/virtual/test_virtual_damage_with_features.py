@@ -8,7 +8,7 @@ from chaos.copies import copy_stream
 from virtual_cluster.calls import all_values, create, poll_for, send, send_all
 from virtual_cluster.offline_commands import accept_loss
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import choose_leader, files_with, form_quiet, start, stop, wait_log
+from virtual_cluster.servers import choose_leader, files_with, form_quiet, start, stop, wait_isr, wait_log
 from virtual_cluster.side_streams import start_mirror
 from virtual_cluster.steps import STREAM, wait_healthy
 
@@ -37,6 +37,7 @@ async def test_reader_waits_for_a_repair_while_one_source_is_silent(cluster, rea
     await form_with_small_segments(cluster, 3)
     await stop(cluster, "s1")
     await start(cluster, "s1")
+    await wait_isr(cluster)
     await choose_leader(cluster, "s1")
     os.unlink(*files_with(cluster, "s1", VALUES[5]))
     cluster.pause("s2")

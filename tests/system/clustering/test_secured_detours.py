@@ -42,6 +42,11 @@ def subscribe(api, metadata=()):
     return call
 
 
+def has_detour(server):
+    log = "".join(server.lines)
+    return log.rfind("server s0 cannot be reached; calls") > log.rfind("calls to server s0 no longer go")
+
+
 def test_released_leader_knows_the_client_of_a_call_that_takes_a_detour(tmp_path):
     with SecuredNetwork(tmp_path) as network:
         files, old = network.files, network[0]
@@ -54,10 +59,10 @@ def test_released_leader_knows_the_client_of_a_call_that_takes_a_detour(tmp_path
             client.create_stream("t", replication_factor=1)
             client.cluster.reassign([Move("t", 0, ("s0",))])
             until(lambda: list(client.stream("t").partitions[0].replicas) == ["s0"])
-            first_line = len(entry.lines)
+            until(lambda: not has_detour(entry))  # the restart may have left one
             network.proxies.refuse(entry.server_id, "s0")
             network.proxies.refuse("s0", entry.server_id)
-            until(lambda: "server s0 cannot be reached; calls" in "".join(entry.lines[first_line:]))
+            until(lambda: has_detour(entry))
 
             call = subscribe(files.api(entry, "admin"))
             (found,) = client.cluster.readers("t").subscriptions
