@@ -73,8 +73,7 @@ class SteppingAside:
         health = self._health
         finding = await self._judge()
         # On a slow network, each comparison takes the time of several polls.
-        delay = min(self._monitor.round_trip, CONDITION_TIMEOUT) if finding is Impairment.SLOW_NETWORK else 0
-        due = self._verdict.observe(finding, 1 + int(delay / POLL_INTERVAL))
+        due = self._verdict.observe(finding, 1 + int(self._network_delay(finding) / POLL_INTERVAL))
         if due is not health.impairment and (not due or await self._others.replacements(due)):
             self._verdict.accept(due)
             health.impairment = due
@@ -88,6 +87,11 @@ class SteppingAside:
         if health.impairment is Impairment.SLOW_NETWORK:
             # The network can delay the transfers for long, and the leases of all servers with them.
             await self._give_up_controller_role()
+
+    def _network_delay(self, impairment: Impairment) -> float:
+        """Return the round trip to the other servers if a slow network is the impairment, and otherwise 0."""
+        is_slow = impairment is Impairment.SLOW_NETWORK
+        return min(self._monitor.round_trip, CONDITION_TIMEOUT) if is_slow else 0
 
     async def _answer_condition(self, _: None) -> ServerCondition:
         own = self._monitor.reference_condition()
@@ -160,9 +164,10 @@ class SteppingAside:
         return changes
 
     async def _transfer_for_one_poll(self, changes: Sequence[LeaderChange]) -> None:
-        """Transfer the partitions whose successors get all acked messages within the time of a poll."""
+        """Transfer the partitions whose successors get all acked messages within a poll and a round trip."""
         retry_at = trio.current_time() + POLL_INTERVAL
-        with trio.move_on_at(retry_at):
+        # A busy partition needs a round trip. If the idle ones went ahead, it would wait for their transfer.
+        with trio.move_on_at(retry_at + self._network_delay(self._health.impairment)):
             await self._transfer.wait_handed_over(changes)
         await self._transfer.transfer_from_impaired(changes)
         await trio.sleep_until(retry_at)
