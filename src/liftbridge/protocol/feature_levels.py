@@ -81,8 +81,11 @@ class FeatureLevel(IntEnum):
     SHIFT = 10  # recovery completes a shift whose progress is in a note (`log/segment_shift.py`)
     ZONE_READS = 10  # a follower serves the readers of the other servers in its zone
 
+    # Release 0.10.0.
+    SAFE_DEFAULTS = 11  # commits need a majority, new streams can grow, and no age limit is implied
+
     # The level of this version.
-    CURRENT = 10
+    CURRENT = 11
     # The lowest level at which this version serves, which is that of the release before the previous one.
     MINIMUM = 8
 
@@ -102,6 +105,7 @@ _RELEASES = {
     8: "0.7.0",
     9: "0.8.0",
     10: "0.9.0",
+    11: "0.10.0",
 }
 
 
