@@ -36,10 +36,11 @@ from liftbridge.broker.cluster.health.down_servers import PeerWatchService
 from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config import ServerConfig
-from liftbridge.broker.config.keys import DEFAULT_DATA_ROOT
+from liftbridge.broker.config.default_data_dir import default_data_dir
 from liftbridge.broker.connections.port import cannot_listen
 from liftbridge.broker.connections.service import ConnectionService, EmbeddedNatsService
 from liftbridge.broker.datadir.foreign_data import refuse_foreign_data
+from liftbridge.broker.datadir.former_default import FORMER_DATA_ROOT, refuse_empty_start
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.failover.service import FailoverService
@@ -197,12 +198,9 @@ class LiftbridgeServer:
     @asynccontextmanager
     async def _data_directory(self) -> AsyncIterator[DataDirectory]:
         config = self._config
-        if config.data_dir.parent == DEFAULT_DATA_ROOT:
-            logger.warning(
-                "the messages are stored in %s, which many systems empty at a reboot; set data.dir or "
-                "--data-dir to a permanent directory",
-                config.data_dir,
-            )
+        namespace = config.clustering.namespace
+        if config.data_dir == default_data_dir(namespace, os.environ):
+            await trio.to_thread.run_sync(refuse_empty_start, config.data_dir, FORMER_DATA_ROOT / namespace)
         await trio.to_thread.run_sync(refuse_foreign_data, config.data_dir)
         # An empty directory stays empty if the server may not join the cluster (`MinimumLevelGuard`).
         data = await trio.to_thread.run_sync(

@@ -66,7 +66,7 @@ _FLAGS = (
         "configuration file of the embedded NATS server; implies --embedded-nats",
     ),
     _ServerCommandLineFlag(
-        "data-dir", "d", "DIR", "data.dir", "data directory (default: /tmp/liftbridge/<namespace>)"
+        "data-dir", "d", "DIR", "data.dir", "data directory (default: ~/.local/share/liftbridge/<namespace>)"
     ),
     _ServerCommandLineFlag(
         "port",

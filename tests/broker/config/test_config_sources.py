@@ -323,7 +323,7 @@ def test_empty_file_gives_defaults(load_text: Load, text: str) -> None:
 
 def test_defaults_have_documented_values() -> None:
     config = load(None, {}, {})
-    assert config.data_dir == Path("/tmp/liftbridge/liftbridge-default")
+    assert config.data_dir.parts[-3:] == ("share", "liftbridge", "liftbridge-default")
     assert config.streams.retention_max_age == config.streams.segment_max_age == 168 * HOUR
     assert (config.streams.sync_policy, config.streams.sync_interval) == ("always", 50 * 10**6)
     assert config.streams.sync_bytes == 8_388_608
@@ -519,8 +519,8 @@ def test_text_values_are_not_converted(load_text: Load) -> None:
 
 
 def test_the_default_data_directory_follows_the_namespace(load_text: Load) -> None:
-    assert load_text("clustering.namespace: ns1").data_dir == Path("/tmp/liftbridge/ns1")
-    assert load_text("clustering.namespace: ''").data_dir == Path("/tmp/liftbridge/liftbridge-default")
+    assert load_text("clustering.namespace: ns1").data_dir.name == "ns1"
+    assert load_text("clustering.namespace: ''").data_dir.name == "liftbridge-default"
     assert load_text("clustering.namespace: ns1", {"data.dir": "/d"}).data_dir == Path("/d")
 
 

@@ -11,9 +11,9 @@ from dataclasses import replace
 from typing import Any
 
 from liftbridge.broker.config import sources
+from liftbridge.broker.config.default_data_dir import default_data_dir
 from liftbridge.broker.config.image_defaults import apply_image_defaults
 from liftbridge.broker.config.keys import (
-    DEFAULT_DATA_ROOT,
     SECTIONS,
     ClusteringConfig,
     ServerConfig,
@@ -61,7 +61,7 @@ def load(
     ignored += apply_image_defaults(settings, from_file, environ)
     given = {key: setting for key, setting in settings.items() if setting.value is not None}
     two_ports = separate_ports(given)
-    config = _complete(_build(given), given)
+    config = _complete(_build(given), given, environ)
     config, memory_warnings = fit_budgets(config, given, memory_limit)
     _check_combinations(config)
     config = _with_keys(config, environ)
@@ -99,7 +99,9 @@ def _read(section: str, given: Mapping[str, RawConfigValue]) -> dict[str, Any]:
 # Defaults that depend on other values
 
 
-def _complete(config: ServerConfig, given: Mapping[str, RawConfigValue]) -> ServerConfig:
+def _complete(
+    config: ServerConfig, given: Mapping[str, RawConfigValue], environ: Mapping[str, str]
+) -> ServerConfig:
     """Fill in defaults that depend on other values, and replace each zero that means "default"."""
     streams = config.streams
     clustering = config.clustering
@@ -122,9 +124,10 @@ def _complete(config: ServerConfig, given: Mapping[str, RawConfigValue]) -> Serv
     clustering = replace(clustering, raft_snapshot_threshold=clustering.raft_snapshot_threshold or 8192)
     if "nats.embedded" not in given:
         nats = replace(nats, embedded=nats.embedded_config is not None)
-    data_dir = config.data_dir
-    if "data.dir" not in given or data_dir is None:  # an empty string is parsed as None
-        data_dir = DEFAULT_DATA_ROOT / clustering.namespace
+    named = config.data_dir if "data.dir" in given else None  # an empty string is parsed as None
+    data_dir = named or default_data_dir(clustering.namespace, environ)
+    if data_dir is None:
+        raise ConfigError("this user has no home directory to store the data in; set data.dir or --data-dir")
     return replace(config, streams=streams, clustering=clustering, nats=nats, data_dir=data_dir)
 
 

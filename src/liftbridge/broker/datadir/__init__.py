@@ -13,4 +13,5 @@
 - `manifest.py` opens the record of what those files must contain.
 - `revision.py` detects a directory that was restored from an outdated copy.
 - `foreign_data.py` refuses directories of the original Liftbridge server and unfinished imports.
+- `former_default.py` refuses to start empty while there is data in the directory that used to be the default.
 """
