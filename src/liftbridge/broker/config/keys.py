@@ -30,7 +30,6 @@ from liftbridge.protocol.stream_settings import SETTINGS
 from liftbridge.util.quantities import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND
 
 DEFAULT_NAMESPACE = "liftbridge-default"
-DEFAULT_DATA_ROOT = Path("/tmp/liftbridge")  # noqa: S108  # the original Liftbridge's default
 DEFAULT_PORT = 9292
 # The smallest value accepted for a timeout that is written without a unit, and thus means nanoseconds.
 TIMEOUT = 100 * MILLISECOND
@@ -499,10 +498,11 @@ class ServerConfig:
     external_addresses: tuple[tuple[str, tuple[str, int]], ...] = _option(values.server_addresses(), ())
     """† The addresses of all servers for clients outside their network, as `ID=HOST:PORT`."""
     data_dir: Path = _option(
-        cast("ConfigValueParser[Path]", values.file_path()), DEFAULT_DATA_ROOT / DEFAULT_NAMESPACE
+        cast("ConfigValueParser[Path]", values.file_path()),
+        Path("~/.local/share/liftbridge", DEFAULT_NAMESPACE),  # for the reference; see default_data_dir.py
     )
-    """The data directory, created if missing. By default it is named after the namespace. Set this key,
-    because many systems empty `/tmp`."""
+    """The data directory, created if missing. By default it is named after the namespace, and is in
+    `$XDG_DATA_HOME/liftbridge` if that variable is set."""
     metadata_cache_max_age: int = _option(values.duration(SECOND), 2 * MINUTE)
     """No effect: the list of servers is always current."""
     busy_polling: bool = _option(values.boolean(), True)
