@@ -210,6 +210,7 @@ CLUSTER_RPCS = {
 # These do a part of what an existing action allows, so the policies of operators cover them.
 CLUSTER_RPCS["DeleteGroupStream"] = CLUSTER_RPCS["DeleteGroup"]
 CLUSTER_RPCS["SkipMessage"] = CLUSTER_RPCS["ResetGroup"]
+CLUSTER_RPCS["PlanStreamEdit"] = RpcAuthorizationRule((RequiredPermission("EditStream", field="stream"),))
 CLUSTER_RPCS["FetchInventory"] = RpcAuthorizationRule((RequiredPermission("Subscribe", field="stream"),))
 CLUSTER_RPCS["ExplainMessage"] = RpcAuthorizationRule(
     (
