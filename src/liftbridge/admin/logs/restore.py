@@ -238,8 +238,12 @@ class LogRestorer:
 
 
 def _outgoing(message: api_pb2.Message, partition: int) -> lc.Outgoing:
-    """Return a message without its id, with which the stream might drop it as a duplicate."""
-    headers = {name: value for name, value in message.headers.items() if name != MESSAGE_ID_HEADER}
+    """Return a message without its id and conditions, for which the stream might drop or refuse it."""
+    headers = {
+        name: value
+        for name, value in message.headers.items()
+        if name != MESSAGE_ID_HEADER and not name.startswith("Nats-Expected-")
+    }
     return lc.Outgoing(message.value, message.key, headers, partition)
 
 

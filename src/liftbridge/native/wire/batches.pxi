@@ -22,6 +22,7 @@ cdef Py_ssize_t decode_batch(const uint8_t* p, const uint8_t* end, DecodedReques
     common.start = common.key = common.value = common.stream = common.correlation = common.inbox = p
     common.end = end
     common.expected_offset = -1
+    common.is_batched = True
     message.headers_size = 0
     while p < end:
         p = get_field(p, end, &field)

@@ -7,6 +7,11 @@ cdef enum:
     MAX_REASON = 1024  # the maximum length of the cause in a negative ack
     EVENT_OVERHEAD = 100  # an upper bound for what an event's record has besides its key, subjects, value and headers
 
+UNCHECKED_OFFSET = (
+    b"the message has an expected offset, but the stream does not check offsets; "
+    b"`liftbridge stream edit NAME --optimistic-concurrency-control` changes that"
+)
+
 # The refusals of a message whose producer sequence number is not the expected one.
 cdef Refusal NUMBER_TOO_EARLY = refusal_for(
     b"EARLIER_MESSAGES_MISSING", b"earlier messages of its producer are missing", ACK_UNKNOWN
@@ -82,6 +87,9 @@ cdef class MessageChecker:
             )
         if message.subject_length > 65535 or message.reply_length > 65535:
             return bad_request(b"the subject or the reply subject is longer than 65535 bytes")
+        # An envelope without an expected offset has 0 in its place.
+        if envelope.expected_offset not in (0, -1) and not self.check_offsets and message.is_exclusive:
+            return bad_request(UNCHECKED_OFFSET)
         if message.has_conditions and message.conditions.status != ACK_OK:
             return Refusal(message.conditions.status, NULL, NULL, 0)
         if self.records.keyed or message.is_misplaced or envelope.append.events or envelope.append.conditional:
@@ -112,6 +120,11 @@ cdef class MessageChecker:
                 return bad_request(b"an append needs a key, and has at most 1000 messages")
             if not self.records.keyed and message.is_addressed:
                 return refusal_for(b"PUBLISH_AGAIN", b"the stream is not keyed here yet; append again", ACK_UNKNOWN)
+            if not self.records.keyed and envelope.append.conditional and message.is_exclusive:
+                return bad_request(
+                    b"the stream is not keyed, so it cannot check `after`; `liftbridge stream edit NAME --keyed` "
+                    b"changes that"
+                )
         return Refusal(ACK_OK, NULL, NULL, 0)
 
     # -- the message and the log

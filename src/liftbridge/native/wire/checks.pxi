@@ -1,6 +1,6 @@
 # The checks of a publish request that need only its stream's route. The leader makes those that need the log.
 #
-# Uses: bytes, delays, appends, envelope, reasons, request, batches, routes
+# Uses: bytes, delays, appends, envelope, reasons, request, checker, batches, routes
 
 cdef enum:
     MAX_CORRELATION_BYTES = 4096
@@ -36,6 +36,11 @@ cdef bytes check_stream_number(const DecodedRequest* request, StreamRoute route)
     return None
 
 
+cdef inline bint has_expected_offset(const DecodedRequest* request) noexcept:
+    """Only a message of a batch can tell the offset 0 from a field that its client has not set."""
+    return request.expected_offset != -1 and (request.expected_offset != 0 or request.is_batched)
+
+
 cdef bytes check_request(DecodedRequest* request, bint is_append, StreamRoute route, RouteTable table):
     cdef bytes text = None
     if is_append and not route.keyed:
@@ -51,6 +56,13 @@ cdef bytes check_request(DecodedRequest* request, bint is_append, StreamRoute ro
         return encode_error(ERROR_NOT_FOUND, b"PARTITION_NOT_FOUND", b"no such partition")
     if route.flags_of(request.partition) & ROUTE_READONLY:
         return readonly_error()
+    if not route.check_offsets and has_expected_offset(request):
+        return invalid_request(UNCHECKED_OFFSET)
+    if request.has_jetstream_condition:
+        return invalid_request(
+            b"headers that begin with Nats-Expected- are conditions that only JetStream publishers can set; remove "
+            b"them, and use an expected offset, or an append to a keyed stream"
+        )
     if route.check_offsets and request.policy == POLICY_NONE:
         return invalid_request(b"stream with concurrency control must have AckPolicy set")
     if not POLICY_LEADER <= request.policy <= POLICY_NONE:

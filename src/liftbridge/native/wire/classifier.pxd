@@ -2,6 +2,10 @@ cdef class MessageClassifier:
     cdef bytes name  # of the stream
     cdef const uint8_t* name_data
     cdef size_t name_length
+    cdef bytes base_subject  # the stream's first subject
+    cdef bytes own_subject  # the same with the suffix of the partition
+    cdef const uint8_t* own_subject_data
+    cdef size_t own_subject_length
     cdef uint32_t partition, partitions, key_tokens  # see `PartitionSink.set_keyed`
     cdef bytes subjects  # in the form that `subject_of_key` takes
     cdef const char* subjects_data
@@ -32,6 +36,7 @@ cdef class MessageClassifier:
     cdef inline void use_key_subject(self, IncomingMessage* message, uint8_t* buffer) noexcept nogil
 
     # Internal to this part:
+    cdef inline bint is_numbered_for_partition(self, const IncomingMessage* message) noexcept nogil
     cdef inline bint is_private(self, const uint8_t* subject, size_t length) noexcept nogil
     cdef inline bint is_from_predecessor(self, const IncomingMessage* message, const Delivery* raw) noexcept nogil
     cdef inline bint is_own_name(self, const uint8_t* name, size_t length) noexcept nogil

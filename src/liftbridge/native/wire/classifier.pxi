@@ -14,13 +14,18 @@ cdef class MessageClassifier:
     If it returns True, that stream sends the ack, and this one stores the message without conditions or an ack.
     """
 
-    def __init__(self, bytes name not None):
+    def __init__(self, bytes name not None, bytes base_subject not None):
         self.name = name
         self.name_data = name
         self.name_length = len(name)
+        self.base_subject = base_subject
+        self.set_keys(0, 0, (), 0)
 
     cdef int set_keys(self, uint32_t partition, uint32_t partitions, subjects, uint32_t key_tokens) except -1:
         self.partition = partition
+        self.own_subject = b"%b.%d" % (self.base_subject, partition) if partition else self.base_subject
+        self.own_subject_data = self.own_subject
+        self.own_subject_length = len(self.own_subject)
         self.partitions = partitions
         self.key_tokens = key_tokens
         self.subjects = b"".join([subject + b" " for subject in subjects]) if key_tokens else b""
@@ -83,9 +88,16 @@ cdef class MessageClassifier:
             number_copy(envelope.mark, &envelope.numbered)
         message.is_addressed = self.is_own_name(envelope.stream, envelope.stream_length)
         message.is_for_another = (envelope.stream_length or envelope.mark != NULL) and not message.is_addressed
-        if message.is_for_another and envelope.mark == NULL:
-            number_relayed(envelope, message.subject, message.subject_length)
+        message.is_exclusive = message.is_addressed or not (message.is_for_another or self.shares_envelope_acks)
+        if envelope.numbered.producer and envelope.mark == NULL and not self.is_numbered_for_partition(message):
+            number_by_subject(envelope, message.subject, message.subject_length)
         return self.route(message)
+
+    cdef inline bint is_numbered_for_partition(self, const IncomingMessage* message) noexcept nogil:
+        """Return whether a producer number counts this partition's messages, and not those of some other subject."""
+        if message.envelope.stream_length:
+            return message.is_addressed
+        return bytes_equal(message.subject, message.subject_length, self.own_subject_data, self.own_subject_length)
 
     cdef inline bint is_internal(self, const uint8_t* subject, size_t length) noexcept nogil:
         return (

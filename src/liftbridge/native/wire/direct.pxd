@@ -9,10 +9,13 @@ cdef packed struct CopyMark:
     uint64_t number
     uint32_t unconfirmed
 
+# Return the id under which a log keeps one of several sequences of a producer. `stream` and `source` tell the sequences
+# apart. Logs contain these ids, so neither this function nor what its callers pass may change.
+cdef uint64_t derived_producer(uint64_t producer, uint64_t stream, uint64_t source) noexcept nogil
 # Read the producer number from the mark of a NATS copy that another stream sent, so that a resent copy is deduplicated.
 cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept nogil
-# Likewise for a message to another stream that has no mark. Its subject stands for the partition that it was sent to.
-cdef void number_relayed(Envelope* envelope, const uint8_t* subject, size_t subject_length) noexcept nogil
+# Likewise for a message without a mark that names another stream or none. Its subject stands for its partition.
+cdef void number_by_subject(Envelope* envelope, const uint8_t* subject, size_t subject_length) noexcept nogil
 # Like `find_number`, for a message that was published to another stream. This may replace `producer` with the id under
 # which the message is stored or has to be stored, or with 0 if it cannot have one.
 cdef int64_t find_copy(DeduplicationState known, uint64_t* producer, uint64_t number) noexcept nogil

@@ -26,6 +26,10 @@ def copy_mark(bytes stream_id, uint32_t partition) -> bytes:
     return MAGIC[:4] + b"\x00\x08\x00\x00\xe2\x44%c" % MARK_CONTENT + stream_id + partition.to_bytes(4, "little")
 
 
+cdef inline uint64_t derived_producer(uint64_t producer, uint64_t stream, uint64_t source) noexcept nogil:
+    return mix_bits(producer ^ stream ^ mix_bits(source)) or 1
+
+
 cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept nogil:
     cdef uint64_t stream
     cdef uint32_t partition, unconfirmed
@@ -33,7 +37,7 @@ cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept no
         # A client may use one id for several partitions and streams, and number its messages to each from 0.
         memcpy(&stream, mark, 8)
         memcpy(&partition, mark + 16, 4)
-        numbered.producer = mix_bits(numbered.producer ^ stream ^ mix_bits(partition)) or 1
+        numbered.producer = derived_producer(numbered.producer, stream, partition)
     else:
         memcpy(&numbered.producer, mark + MARK_PARTITION, 8)
         memcpy(&numbered.number, mark + MARK_PARTITION + 8, 8)
@@ -42,12 +46,12 @@ cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept no
     numbered.unacked = min(numbered.unacked, MAX_UNACKED) + min(unconfirmed, MAX_UNACKED)
 
 
-cdef void number_relayed(Envelope* envelope, const uint8_t* subject, size_t subject_length) noexcept nogil:
+cdef void number_by_subject(Envelope* envelope, const uint8_t* subject, size_t subject_length) noexcept nogil:
     cdef uint64_t source
     if envelope.numbered.producer:
         source = crc32c_update(0, envelope.stream, envelope.stream_length)
         source = source << 32 | crc32c_update(0, subject, subject_length)
-        envelope.numbered.producer = mix_bits(envelope.numbered.producer ^ mix_bits(source)) or 1
+        envelope.numbered.producer = derived_producer(envelope.numbered.producer, 0, source)
 
 
 cdef int64_t find_copy(DeduplicationState known, uint64_t* producer, uint64_t number) noexcept nogil:
@@ -58,7 +62,7 @@ cdef int64_t find_copy(DeduplicationState known, uint64_t* producer, uint64_t nu
         place = known.find_number(producer[0], number)
         if place != NUMBER_PASSED:
             return place
-        producer[0] = mix_bits(producer[0]) or 1
+        producer[0] = derived_producer(producer[0], 0, 0)
     producer[0] = 0
     return NUMBER_PASSED
 

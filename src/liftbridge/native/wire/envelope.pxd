@@ -44,8 +44,14 @@ cdef struct Envelope:
     const uint8_t* mark  # the mark of a NATS copy (direct.pxi), or NULL
     Append append  # with events, the value and the headers above are those of the last one
 
-# Return whether protobuf can decode the bytes as an entry of a headers map.
-cdef int is_header_entry(const uint8_t* data, size_t length) noexcept nogil
+cdef enum HeaderKind:
+    INVALID_HEADER = 0  # protobuf cannot decode it
+    PLAIN_HEADER
+    CONDITION_HEADER  # its name begins with Nats-Expected-
+
+cdef bint is_jetstream_condition(const uint8_t* name, size_t length) noexcept nogil
+# Examine the bytes of an entry of a headers map.
+cdef HeaderKind kind_of_header(const uint8_t* data, size_t length) noexcept nogil
 # Decode the `Message` of a publish envelope. Returns 0, -1 if it is invalid, or -2 if out of memory.
 cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil
 # Decode the value and the headers of an event, in place of those in `envelope`. Returns the same as `decode_message`.

@@ -42,9 +42,15 @@ cdef inline bint parse_header_entry(const uint8_t* p, size_t length, header_entr
     return True
 
 
-cdef int is_header_entry(const uint8_t* data, size_t length) noexcept nogil:
+cdef inline bint is_jetstream_condition(const uint8_t* name, size_t length) noexcept nogil:
+    return length >= 14 and memcmp(name, b"Nats-Expected-", 14) == 0
+
+
+cdef HeaderKind kind_of_header(const uint8_t* data, size_t length) noexcept nogil:
     cdef header_entry header
-    return parse_header_entry(data, length, &header)
+    if not parse_header_entry(data, length, &header):
+        return INVALID_HEADER
+    return CONDITION_HEADER if is_jetstream_condition(header.name.data, header.name.length) else PLAIN_HEADER
 
 
 cdef int decode_header(const uint8_t* data, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil:

@@ -25,6 +25,7 @@ cdef struct IncomingMessage:
     # What `MessageClassifier` has found:
     bint is_addressed  # whether it was published to this stream by its name
     bint is_for_another  # whether it was published to another stream on the same subject
+    bint is_exclusive  # whether no other stream can check its conditions
     bint is_misplaced  # whether its key belongs to another partition
     bint is_no_ack  # see standby.pxi
     bint may_be_held  # whether a listener may regard it as a no-ack message, even if this server does not

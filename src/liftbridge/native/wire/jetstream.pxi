@@ -5,12 +5,12 @@
 # are conditions, and the message is stored only if all are met. A message that requests a feature that only JetStream
 # has is refused, because the publisher would take an ack as confirmation of that feature.
 #
-# Uses: bytes, reasons, nats_headers
+# Uses: bytes, envelope, reasons, nats_headers
 
 cdef bint is_unsupported(const NatsHeader* header) noexcept nogil:
     """Return whether a header is an unknown condition, or asks for a rollup, a counter, a delay or a transaction."""
     return (
-        (header.name_length >= 14 and memcmp(header.name, b"Nats-Expected-", 14) == 0)
+        is_jetstream_condition(header.name, header.name_length)
         or bytes_equal(header.name, header.name_length, b"Nats-Rollup", 11)
         or bytes_equal(header.name, header.name_length, b"Nats-Incr", 9)
         or bytes_equal(header.name, header.name_length, b"Nats-Schedule", 13)

@@ -144,7 +144,7 @@ cdef int store_directly(
     message.enveloped = True
     message.has_conditions = False
     message.outcome = outcome
-    message.is_addressed = True
+    message.is_addressed = message.is_exclusive = True
     message.is_for_another = message.is_no_ack = message.may_be_held = False
     envelope.key = request.key
     envelope.key_length = <Py_ssize_t> request.key_length or -1

@@ -50,7 +50,7 @@ cdef class PartitionSink(SubscriptionSink):
             raise ValueError(f"batch_max_messages is {batch_max_messages}; it must be at least 1")
         self.owner = owner
         self.counts = ReceiveCounters() if counts is None else counts
-        self.classifier = MessageClassifier(stream)
+        self.classifier = MessageClassifier(stream, base_subject)
         self.classifier.skip_subjects(internal)
         self.records = PendingRecords(
             builder, DeduplicationState() if deduplication is None else deduplication, self.counts, next_offset,

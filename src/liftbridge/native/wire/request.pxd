@@ -24,6 +24,8 @@ cdef struct DecodedRequest:
     uint32_t key_partitions  # with a number per stream, the partition count that has placed the key
     int64_t policy
     int64_t expected_offset
+    bint is_batched  # whether it is a message of a `PublishBatchRequest`
+    bint has_jetstream_condition  # whether the name of a header begins with Nats-Expected-
     size_t headers_size  # the encoded size of all header entries
     const uint8_t* inbox  # only unary calls use it
     size_t inbox_length

@@ -6,14 +6,22 @@ cdef inline bint is_unary(PublishCallKind kind) noexcept nogil:
     return kind == UNARY_CALL or kind == APPEND_CALL
 
 
-cdef bint is_event(const ProtoField* event) noexcept nogil:
+cdef inline bint read_header(const ProtoField* header, DecodedRequest* request) noexcept nogil:
+    """Note what a header means for its request, and return whether it is valid."""
+    cdef HeaderKind kind = kind_of_header(header.data, header.length)
+    if kind == CONDITION_HEADER:
+        request.has_jetstream_condition = True
+    return kind != INVALID_HEADER
+
+
+cdef bint read_event(const ProtoField* event, DecodedRequest* request) noexcept nogil:
     cdef const uint8_t* p = event.data
     cdef ProtoField field
     while p < event.data + event.length:
         p = get_field(p, event.data + event.length, &field)
         if p == NULL:
             return False
-        if field.number == EVENT_HEADERS_FIELD and field.wire == 2 and not is_header_entry(field.data, field.length):
+        if field.number == EVENT_HEADERS_FIELD and field.wire == 2 and not read_header(&field, request):
             return False
     return True
 
@@ -37,7 +45,7 @@ cdef int decode_request(const uint8_t* p, const uint8_t* end, bint appends, Deco
             field.number in (APPEND_REQUEST_KEY_FIELD, APPEND_REQUEST_STREAM_FIELD, APPEND_REQUEST_ACK_POLICY_FIELD)
             or APPEND_REQUEST_PRODUCER_FIELD <= field.number <= APPEND_REQUEST_AGE_FIELD
         ):
-            if field.number == MESSAGE_EVENTS_FIELD and field.wire == 2 and not is_event(&field):
+            if field.number == MESSAGE_EVENTS_FIELD and field.wire == 2 and not read_event(&field, request):
                 return -1
             get_append_field(&field, &request.append)
         elif get_request_field(&field, request) < 0:
@@ -54,7 +62,7 @@ cdef inline int get_request_field(const ProtoField* field, DecodedRequest* reque
             request.value = field.data
             request.value_length = field.length
         elif field.number == PUBLISH_REQUEST_HEADERS_FIELD:
-            if not is_header_entry(field.data, field.length):
+            if not read_header(field, request):
                 return -1
             request.headers_size += 1 + varint_size(field.length) + field.length
         elif field.number in (

@@ -4,7 +4,7 @@
 # It does so under a producer id that is derived from the partition count. After partitions were added, a resent
 # message therefore finds its original, wherever its key belongs now (broker/publishing/producers.py).
 #
-# Uses: bytes, envelope, request, parts, routes, outgoing, lanes, responses
+# Uses: envelope, request, direct, parts, routes, outgoing, lanes, responses
 
 cdef enum:
     FULL_PART_BYTES = 131072
@@ -19,7 +19,7 @@ cpdef uint64_t stored_producer(uint64_t producer, bytes stream_id, uint64_t part
     """
     cdef uint64_t stream = 0
     memcpy(&stream, <const char*> stream_id, min(<size_t> len(stream_id), sizeof(stream)))
-    return mix_bits(producer ^ stream ^ mix_bits(partitions << 32 | partition)) or 1
+    return derived_producer(producer, stream, partitions << 32 | partition)
 
 
 cdef inline PartHeader part_header(const DecodedRequest* request, PublishCallKind kind, bint is_awaited) noexcept:
