@@ -999,7 +999,7 @@ class PartitionStart(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ConsumeResponse(_message.Message):
-    __slots__ = ("id", "kind", "stream", "partition", "gapFirst", "gapNext", "records")
+    __slots__ = ("id", "kind", "stream", "partition", "gapFirst", "gapNext", "uncoveredSince", "uncoveredUntil", "cause", "records")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         RECORDS: _ClassVar[ConsumeResponse.Kind]
@@ -1007,17 +1007,22 @@ class ConsumeResponse(_message.Message):
         REVOKED: _ClassVar[ConsumeResponse.Kind]
         GAP: _ClassVar[ConsumeResponse.Kind]
         HEARTBEAT: _ClassVar[ConsumeResponse.Kind]
+        UNCOVERED: _ClassVar[ConsumeResponse.Kind]
     RECORDS: ConsumeResponse.Kind
     ASSIGNED: ConsumeResponse.Kind
     REVOKED: ConsumeResponse.Kind
     GAP: ConsumeResponse.Kind
     HEARTBEAT: ConsumeResponse.Kind
+    UNCOVERED: ConsumeResponse.Kind
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     GAPFIRST_FIELD_NUMBER: _ClassVar[int]
     GAPNEXT_FIELD_NUMBER: _ClassVar[int]
+    UNCOVEREDSINCE_FIELD_NUMBER: _ClassVar[int]
+    UNCOVEREDUNTIL_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     id: int
     kind: ConsumeResponse.Kind
@@ -1025,8 +1030,11 @@ class ConsumeResponse(_message.Message):
     partition: int
     gapFirst: int
     gapNext: int
+    uncoveredSince: int
+    uncoveredUntil: int
+    cause: str
     records: _containers.RepeatedCompositeFieldContainer[Record]
-    def __init__(self, id: _Optional[int] = ..., kind: _Optional[_Union[ConsumeResponse.Kind, str]] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., gapFirst: _Optional[int] = ..., gapNext: _Optional[int] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., kind: _Optional[_Union[ConsumeResponse.Kind, str]] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., gapFirst: _Optional[int] = ..., gapNext: _Optional[int] = ..., uncoveredSince: _Optional[int] = ..., uncoveredUntil: _Optional[int] = ..., cause: _Optional[str] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ...) -> None: ...
 
 class ReportConsumerGroupCoordinatorRequest(_message.Message):
     __slots__ = ("groupId", "consumerId", "coordinator", "epoch", "instance")

@@ -33,6 +33,27 @@ _CONFIRM_TOGETHER_TIMEOUT = 1.0
 _MAX_CONCURRENT_SURVEYS = 16
 
 
+async def ask_for_inventories(
+    requests: RequestRouter, name: str, numbers: set[int]
+) -> FetchInventoryResponse:
+    """Return the inventories of those partitions of a stream whose leaders answer."""
+    responses = await requests.ask_leaders(
+        name,
+        numbers,
+        INVENTORY,
+        lambda led: FetchInventoryRequest(stream=name, partitions=led),
+        _SURVEY_TIMEOUT + 1,
+        retry=False,
+    )
+    response = FetchInventoryResponse()
+    for answer in responses.answers:
+        response.MergeFrom(answer)
+    for number, failure in responses.pending.items():
+        if isinstance(failure, NoResponse) and failure.declined:
+            response.partitions.add(partition=number, next=-1)
+    return response
+
+
 class InventoryCollector:
     """The handler of `FetchInventory`, and of the request to each leader."""
 
@@ -53,21 +74,8 @@ class InventoryCollector:
             doubt = "this server cannot tell whether the stream or partition exists"
             await self._controller.require_current(doubt, _CATCH_UP_TIMEOUT)
         numbers = {self._state.partition(name, number).id for number in request.partitions}
-        responses = await self._requests.ask_leaders(
-            name,
-            numbers or range(len(self._state.stream(name).partitions)),
-            INVENTORY,
-            lambda led: FetchInventoryRequest(stream=name, partitions=led),
-            _SURVEY_TIMEOUT + 1,
-            retry=False,
-        )
-        response = FetchInventoryResponse()
-        for answer in responses.answers:
-            response.MergeFrom(answer)
-        for number, failure in responses.pending.items():
-            if isinstance(failure, NoResponse) and failure.declined:
-                response.partitions.add(partition=number, next=-1)
-        return response
+        numbers = numbers or set(range(len(self._state.stream(name).partitions)))
+        return await ask_for_inventories(self._requests, name, numbers)
 
     async def _of_own(self, request: FetchInventoryRequest) -> FetchInventoryResponse:
         response = FetchInventoryResponse()

@@ -2,7 +2,7 @@
 
 `handler.py` admits calls, and `call.py` runs the member (`protocol/group_loop.py`) of one. `cluster_calls.py`
 reaches the coordinator, the cursors and the logs. `leases.py` sends the heartbeats of all members whose
-assignments do not change.
+assignments do not change. `period.py` reports what a group that starts at a time lacks.
 
 A message reaches the client like this:
 

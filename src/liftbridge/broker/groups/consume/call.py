@@ -20,6 +20,7 @@ import trio
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, is_temporary
 from liftbridge.broker.groups.consume.feed import PartitionFeed
 from liftbridge.broker.groups.consume.leases import LeaseRenewer
+from liftbridge.broker.groups.consume.period import PeriodCheck
 from liftbridge.broker.groups.consume.responses import ResponseQueue
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.periodic import Ticker
@@ -88,6 +89,7 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
         self._timeout = settings.timeoutMs / 1000 or DEFAULT_TIMEOUT
         window = WorkWindow(self._timeout, settings.maxUncommitted)
         self._responses = ResponseQueue(cluster.request, self.member, window)
+        self._period = PeriodCheck(cluster, self._responses)
         # One write at a time, because an older position must not overwrite a newer one.
         self._storing = CoalescedCall(self._store_changed)
         self._failure: RpcFailedError | None = None
@@ -114,6 +116,7 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
         async with trio.open_nursery() as sending:
             sending.start_soon(self._responses.send_all)
             try:
+                await self._period.find_new_streams(self._settings.streams)
                 await self._join()
                 await self._run_member(requests)
             finally:
@@ -153,6 +156,7 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
         has_left = False
         try:
             async with trio.open_nursery() as tasks:
+                tasks.start_soon(self._period.report)
                 tasks.start_soon(self._keep_membership)
                 tasks.start_soon(self._store_checkpoints)
                 tasks.start_soon(self._watch, tasks.cancel_scope)
@@ -282,6 +286,7 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
         if not self.member.has_lease(now):  # sending has paused, and resumes with the new lease
             self._changed.set()
             self._responses.room.set()
+        self._period.assigned.set()
         return self.member.on_assignment(response, sent, now)
 
     async def _recover(self, error: RpcFailedError) -> float:
@@ -304,6 +309,7 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
     # Partitions.
 
     async def _read(self, owned: OwnedPartition) -> None:
+        await self._period.reported.wait()
         feed = PartitionFeed(owned, self._cluster, self._responses, self._settings.streams, self._filter)
         try:
             await feed.run()

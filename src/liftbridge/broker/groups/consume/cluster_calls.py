@@ -8,7 +8,7 @@ be allowed to make all of them.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -25,6 +25,8 @@ from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.groups.heartbeats import GroupHeartbeatHandler
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.broker.requests.router import RequestRouter
+from liftbridge.broker.stream_info.inventories import ask_for_inventories
 from liftbridge.broker.subscriptions.follower_reads import MEMBER_HEADER
 from liftbridge.broker.subscriptions.handler import MemberReader, SubscriptionHandler
 from liftbridge.net.rpc import (
@@ -35,6 +37,7 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.net.rpc.errors import reason_of
 from liftbridge.proto import api_pb2
+from liftbridge.proto.cluster_pb2 import PartitionInventory
 from liftbridge.proto.positions_pb2 import BatchedCursor, CursorBatch
 from liftbridge.protocol import reasons
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
@@ -64,6 +67,7 @@ class ClusterCalls:
     def __init__(
         self,
         controller: MetadataController,
+        requests: RequestRouter,
         cursors: CursorBatchRouter,
         local: LocalHandlers,
         request: RpcRequest,
@@ -74,6 +78,7 @@ class ClusterCalls:
         self.member = member
         self.followers = local.subscriptions.followers
         self._local = local
+        self._requests = requests
         self._cursors = cursors
         self._unfetched: dict[OwnedPartition, None] = {}
         self._fetching = CoalescedCall(self._fetch_positions)
@@ -152,6 +157,11 @@ class ClusterCalls:
         local = partial(self._local.cursors.set, message, context)
         await self._unary(context, message, local, api_pb2.SetCursorResponse)
         return cursor.offset
+
+    async def inventories(self, stream: str, partitions: Iterable[int]) -> Sequence[PartitionInventory]:
+        """Return the inventories of the partitions whose leaders answer."""
+        with _as_rpc_errors():
+            return (await ask_for_inventories(self._requests, stream, set(partitions))).partitions
 
     async def subscribe(
         self, message: api_pb2.SubscribeRequest, reader: MemberReader, follower: str | None = None

@@ -52,7 +52,7 @@ class ConsumeHandler:
         self._access = services[AccessControlService]
         self._controller = services[ClusterService].controller
         self._groups = groups
-        requests = services[ClusterService].cluster.requests
+        requests = self._requests = services[ClusterService].cluster.requests
         self._cursors = CursorBatchRouter(cursors, requests)
         self._leases = LeaseRenewer(self._controller, requests, groups.consumer_timeout / 1e9)
         self._ticker = Ticker(HEARTBEAT_INTERVAL, _HEARTBEAT_STEP)
@@ -76,7 +76,9 @@ class ConsumeHandler:
             if self._is_stopping:
                 raise stopping_error()
             member = _member_of(first.open)
-            cluster = ClusterCalls(self._controller, self._cursors, self._local, request, member)
+            cluster = ClusterCalls(
+                self._controller, self._requests, self._cursors, self._local, request, member
+            )
             call = ConsumeCall(
                 first.open, _filter_of(first.open), self._groups, self._leases, self._ticker, cluster
             )
