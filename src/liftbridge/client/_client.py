@@ -25,7 +25,7 @@ from liftbridge.client._connections.routing import RpcRouter, open_router
 from liftbridge.client._groups.consumer import Consumer
 from liftbridge.client._groups.ends import fetch_ends
 from liftbridge.client._groups.inbox import PartitionCallback
-from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
+from liftbridge.client._publish.expected_offsets import require_offset_checks
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._publish.publisher import Publisher
 from liftbridge.client._publish.single import UnarySender, refusal_of
@@ -114,8 +114,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         self._router = router
         self._options = options
         self._open_blocks = OpenBlocks()
-        self._warnings = IgnoredArgumentWarner(router)
-        self._sender = UnarySender(router, options, self._warnings)
+        self._sender = UnarySender(router, options)
         self.cluster = Cluster(router, options)
         """The operator API."""
         self.partition_watch = PartitionWatcher(router, options)
@@ -364,7 +363,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         headers: Mapping[str, bytes] | None = None,
         partition: int | None = None,
         partitioner: Partitioner | None = None,
-        ack_policy: AckPolicy = AckPolicy.LEADER,
+        ack_policy: AckPolicy = AckPolicy.ALL,
         expected_offset: int = -1,
         correlation_id: str = "",
         timeout: float | None = None,
@@ -374,16 +373,15 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         """Publish a message and wait for its ack.
 
         Args:
-            key: The message key, which partitioners and compaction use.
+            key: The message key, which chooses the partition, and which compaction uses.
             headers: Headers to deliver to subscribers with the message.
-            partition: The target partition. Defaults to the choice of `partitioner`, or else to
-                0. In the latter case, a warning is logged once if the message has a key and the
-                stream has several partitions. In a keyed stream, a message with a key goes to the partition
-                of that key, and the server refuses any other.
-            partitioner: `by_key`, a `RoundRobin()`, or your own `Partitioner`.
+            partition: The target partition. Defaults to the choice of `partitioner`. In a keyed stream, a
+                message with a key goes to the partition of that key, and the server refuses any other.
+            partitioner: A `RoundRobin()` or your own `Partitioner`. The default is `by_key`, with which a
+                message without a key goes to partition 0.
             ack_policy: When the server acknowledges the message.
-            expected_offset: The offset that the message must get in a stream with optimistic concurrency
-                control, or -1 for any. Other streams ignore it, which is logged once as a warning.
+            expected_offset: The offset that the message must get, or -1 for any. It needs a stream with
+                optimistic concurrency control.
             correlation_id: An id that is returned in the ack.
             timeout: Seconds to wait for the ack. By default, the message is resent whenever no ack
                 arrives within `Options.ack_timeout`, for up to `Options.retry_timeout` in total. It is
@@ -403,6 +401,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             NotFoundError: The stream or partition does not exist.
             PartitionReadonlyError: The partition is read-only.
             IncorrectOffsetError: The partition's next offset is not `expected_offset`.
+            InvalidArgumentError: There is an expected offset, but the stream does not check offsets.
             MessageTooLargeError: The message exceeds a size limit of the server.
             PublishError: The message was not stored for another reason.
         """
@@ -423,7 +422,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         except TypeError as error:
             raise wrong_type(error, value, key, headers) from None
         if expected_offset != -1:
-            await self._warnings.check_expected_offset(stream)
+            await require_offset_checks(self._router, stream, expected_offset)
         if partition is None and (key or partitioner is not None):
             return await self._sender.route(request, partitioner, ack_policy, timeout, at_least_once)
         raw = request.SerializeToString()
@@ -498,7 +497,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         *,
         key: bytes = b"",
         headers: Mapping[str, bytes] | None = None,
-        ack_policy: AckPolicy = AckPolicy.LEADER,
+        ack_policy: AckPolicy = AckPolicy.ALL,
         correlation_id: str = "",
         timeout: float | None = None,
     ) -> Ack | None:
@@ -542,7 +541,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         self,
         stream: str,
         *,
-        ack_policy: AckPolicy = AckPolicy.LEADER,
+        ack_policy: AckPolicy = AckPolicy.ALL,
         partitioner: Partitioner | None = None,
         max_in_flight: int = 10_000,
         max_bytes: int = 8 << 20,
@@ -572,7 +571,6 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             self._options,
             policy=ack_policy,
             partitioner=partitioner,
-            key_warnings=self._warnings,
             max_in_flight=max_in_flight,
             max_bytes=max_bytes,
             ack_timeout=ack_timeout or self._options.ack_timeout,
@@ -610,16 +608,16 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         for_copy: bool = False,
         on_caught_up: Callable[[], object] | None = None,
     ) -> Subscription:
-        """Read a stream: `async with client.subscribe("s", all_partitions=True) as messages`.
+        """Read a stream: `async with client.subscribe("s") as messages`.
 
         After a failure, the subscription reconnects for up to `Options.retry_timeout` and resumes without
         gaps or duplicates.
 
         Args:
-            partition: The partition to read. With `keys` of a keyed stream, the default is their
-                partitions. Otherwise it is 0, with a warning if the stream has several partitions.
-            all_partitions: Read all partitions, including those that are added later. Messages are ordered
-                within each partition, but not across partitions.
+            partition: The only partition to read. By default all are read, including those that are added
+                later. Messages are ordered within each partition, but not across partitions.
+            all_partitions: Apply an offset in `start` or `stop` to each partition. Without this or
+                `partition`, an offset is refused if there are several, except for `start=0`.
             start: Where to start in each partition.
             stop: Where to stop, inclusive. With `start="latest_per_key"`, only "latest" is possible, which
                 stops when the reader has caught up.
@@ -758,7 +756,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         consumer_id: str | None = None,
         *,
         streams: Sequence[str],
-        start: StartPosition | None = None,
+        start: StartPosition | None = "earliest",
         checkpoint_interval: float = 5.0,
         handover: float = 0.5,
         subjects: Iterable[str] | None = None,
@@ -780,8 +778,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             group: The id of the group. The first member creates the group.
             consumer_id: The id of this member, unique in the group. Defaults to a random id.
             streams: The streams that this member consumes.
-            start: Where to start in partitions that the group has not read yet. Defaults to "new", with a
-                warning if existing messages are skipped.
+            start: Where to start in partitions that the group has not read yet. "new" skips the messages
+                that they already have.
             checkpoint_interval: Seconds between automatic checkpoints. With 0, positions are not stored
                 periodically, but they are still stored when the member leaves.
             handover: Seconds that the new owner of a partition waits for the old one to store its position,
@@ -816,7 +814,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             group=group,
             consumer=consumer_id or _random_consumer_id(),
             streams=streams,
-            start=start,
+            start="earliest" if start is None else start,
             checkpoint_interval=checkpoint_interval,
             handover=handover,
             fetch_cursor=self.fetch_cursor,

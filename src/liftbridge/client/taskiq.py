@@ -93,7 +93,6 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
             self._stream,
             message.message,
             partitioner=self._partitioner,
-            ack_policy=lc.AckPolicy.ALL,
             deliver_at=None if delay is None else timedelta(seconds=float(delay)),
         )
         execution = self._executions.get(asyncio.current_task())

@@ -157,7 +157,7 @@ class Outgoing(NamedTuple):
     key: bytes = b""
     headers: Mapping[str, bytes] = {}  # the shared default is never modified
     partition: int | None = None
-    """The target partition, or None to let the partitioner choose."""
+    """The target partition, or None to let the key or the partitioner choose."""
 
 
 class Event(NamedTuple):

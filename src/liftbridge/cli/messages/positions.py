@@ -120,6 +120,19 @@ def _number(position: object) -> int:
     return nanoseconds_of(position)  # type: ignore[arg-type]
 
 
+def check_offsets_name_partition(
+    options: argparse.Namespace, start: object, stop: object, count: int
+) -> None:
+    """Reject an offset that would apply to `count` partitions without being meant to. Raises CommandError."""
+    has_offset = isinstance(stop, int) or (isinstance(start, int) and start != 0)
+    if has_offset and count > 1 and options.partition is None and not options.all_partitions:
+        raise CommandError(
+            f"stream {options.stream!r} has several partitions, each with its own offsets; name the "
+            "partition of the offset with --partition, or apply it to each with --all-partitions",
+            ExitStatus.USAGE,
+        )
+
+
 def check_offsets(start: object, stop: object, ends: Mapping[int, int], warn: Callable[[str], None]) -> None:
     """Reject an offset that looks like a Unix time, and warn if the start offset does not exist yet.
 

@@ -5,8 +5,8 @@ nothing, whereas the server returns an error. And with `--reverse` this command 
 because the server would include one older message.
 
 Several partitions are read in two phases. The messages that exist when the command starts are merged by time,
-and later messages are printed as they arrive. With `--all-partitions`, partitions that are added meanwhile
-are read from their first message. The current values of `--from latest-per-key` are not merged.
+and later messages are printed as they arrive. Unless `--partition` is given, partitions that are added
+meanwhile are read from their first message. The current values of `--from latest-per-key` are not merged.
 
 The server applies `--subject`, `--key` and `--header`, and this command applies `--key-match`. Without a stop
 position, the command waits for new messages and reconnects until the client's retry timeout expires, or
@@ -35,7 +35,12 @@ from liftbridge.cli.common.session import add_connection, completes, fail, run, 
 from liftbridge.cli.messages.filters import SubscribeCommandFilter, add_header_filter
 from liftbridge.cli.messages.formats import add_format_flags, formatter_of
 from liftbridge.cli.messages.group_member import add_group_flags, group_flags_problem, subscribe_as_member
-from liftbridge.cli.messages.positions import add_positions, check_offsets, check_positions
+from liftbridge.cli.messages.positions import (
+    add_positions,
+    check_offsets,
+    check_offsets_name_partition,
+    check_positions,
+)
 from liftbridge.cli.messages.subscribe_stored import print_stored
 from liftbridge.util.concurrency import visit_all
 from liftbridge.util.progress import ProgressBar
@@ -63,10 +68,13 @@ def parser() -> argparse.ArgumentParser:
         type=integer(0),
         action="append",
         metavar="N",
-        help="read this partition; may be repeated (default: 0, or in a keyed stream those of --key)",
+        help="read this partition; may be repeated (default: all of them, merged by time)",
     )
     partitions.add_argument(
-        "--all-partitions", "-a", action="store_true", help="read all partitions, merged by time"
+        "--all-partitions",
+        "-a",
+        action="store_true",
+        help="apply an offset in --from or --to to each partition",
     )
     add_positions(top)
     top.add_argument("--reverse", action="store_true", help="read from newest to oldest")
@@ -136,7 +144,8 @@ async def _subscribe(options: argparse.Namespace, client: lc.Client, output: Com
         start = "latest"
     filters = SubscribeCommandFilter(options)
     info = await _stream(client, options.stream)
-    partitions = _partitions(options, info, filters.keys or (), output)
+    partitions = _partitions(options, info, filters.keys or ())
+    check_offsets_name_partition(options, start, stop, len(partitions))
     several = len(info.partitions if options.all_partitions else partitions) > 1
     merged = len(partitions) > 1 and start != "latest_per_key"
     reading = _PartitionReader(client, options, info, stop, filters)
@@ -168,7 +177,7 @@ async def _subscribe(options: argparse.Namespace, client: lc.Client, output: Com
                 await check_period()
             for number, begin in starts.items():
                 reading.begin(readers, number, begin, printer)
-            if options.all_partitions and starts and stop is None and not options.reverse:
+            if options.partition is None and starts and stop is None and not options.reverse:
                 reading.watch_added(readers, printer)
 
 
@@ -186,22 +195,15 @@ async def _stream(client: lc.Client, name: str) -> StreamInfo:
         raise
 
 
-def _partitions(
-    options: argparse.Namespace, info: StreamInfo, keys: Sequence[bytes], output: CommandOutput
-) -> list[int]:
+def _partitions(options: argparse.Namespace, info: StreamInfo, keys: Sequence[bytes]) -> list[int]:
     """Return the partitions to read. Raises CommandError if one does not exist."""
-    if options.all_partitions or (info.keyed and keys and options.partition is None):
+    if options.partition is None:
         return info.partitions_with(keys)
-    chosen = sorted(set(options.partition or [0]))
+    chosen = sorted(set(options.partition))
     missing = [number for number in chosen if number not in info.partitions]
     if missing:
         text = f"stream {info.name!r} has no partition {missing[0]}; see `liftbridge stream info`"
         raise CommandError(text, ExitStatus.NOT_FOUND)
-    if options.partition is None and len(info.partitions) > 1:
-        output.note(
-            f"this is partition 0 of {len(info.partitions)} of stream {info.name}; --all-partitions reads "
-            "all of them"
-        )
     return chosen
 
 

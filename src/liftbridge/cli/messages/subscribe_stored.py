@@ -11,7 +11,7 @@ from liftbridge.admin.reading.subscriptions import LastNStartPosition
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.messages.filters import SubscribeCommandFilter
 from liftbridge.cli.messages.formats import formatter_of
-from liftbridge.cli.messages.positions import check_positions
+from liftbridge.cli.messages.positions import check_offsets_name_partition, check_positions
 
 _WRITE_BYTES = 64 << 10
 
@@ -29,10 +29,9 @@ def print_stored(options: argparse.Namespace) -> None:
     if isinstance(start, LastNStartPosition) or (isinstance(start, str) and start != "earliest"):
         raise CommandError("with --source, --from must be earliest, an offset or a time", ExitStatus.USAGE)
     filters = SubscribeCommandFilter(options)
-    is_default = options.partition is None and not options.all_partitions and not filters.keys
     query = TableQuery.of(
         options.stream,
-        partitions=[0] if is_default else options.partition,
+        partitions=options.partition,
         start="earliest" if start is None or isinstance(start, str) else start,
         stop=stop,
         subjects=filters.subjects,
@@ -42,11 +41,7 @@ def print_stored(options: argparse.Namespace) -> None:
     output = CommandOutput(as_json=options.json)
     with output.warnings_as_notes():
         stored = StoredMessages(options.source, query, output.note)
-        if is_default and stored.partition_count > 1:
-            output.note(
-                f"this is partition 0 of {stored.partition_count} of stream {options.stream}; "
-                "--all-partitions reads all of them"
-            )
+        check_offsets_name_partition(options, start, stop, stored.partition_count if stored.is_merged else 1)
         formatted = formatter_of(options, several=stored.is_merged)
         pending = bytearray()
         with closing(stored.read()) as messages:

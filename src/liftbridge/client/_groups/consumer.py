@@ -58,7 +58,7 @@ class Consumer:
         group: str,
         consumer: str,
         streams: Sequence[str],
-        start: StartPosition | None,
+        start: StartPosition,
         checkpoint_interval: float,
         handover: float,
         fetch_cursor: CursorFetcher,

@@ -55,7 +55,7 @@ class MemberDriver(MemberLoop[RpcError]):
     def __init__(self, settings: MemberSettings, inbox: Inbox) -> None:
         self._settings = settings
         self._inbox = inbox
-        start = _encoded("new" if settings.start is None else settings.start)
+        start = _encoded(settings.start)
         member = Member(
             settings.group, settings.consumer, secrets.token_urlsafe(12), start, settings.handover_timeout
         )
@@ -220,7 +220,6 @@ class MemberDriver(MemberLoop[RpcError]):
             logger.warning("consumer %s: %s", member.consumer, _loss_error(lost[0]).message)
         if not (member.assignment.start_pending and self._starts_at_end):
             self.begun.set()
-        self.reader.on_assignment(member.assignment.granted)
         self._inbox.on_change()
         return in_order_of_reader(granted, member.instance)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 
 import anyio
@@ -104,17 +104,11 @@ class PartitionReader:
         self._settings = settings
         self._member = member
         self._inbox = inbox
-        self._start: StartPosition = "new" if settings.start is None else settings.start
         self._created = StreamCreationTimeLookup(settings.router)
         self._opening = anyio.CapacityLimiter(MAX_CONCURRENT_PARTITIONS)
         self._storing = anyio.CapacityLimiter(MAX_CONCURRENT_PARTITIONS)
         # An older position must not overwrite a newer one.
         self._store_locks: defaultdict[tuple[str, int], anyio.Lock] = defaultdict(anyio.Lock)
-        # State for `_warn_of_skipped`: the streams in which the group had no stored position, and those of
-        # their partitions that were in this member's first assignment. Partitions that are assigned later
-        # cause no warning, because other members may have read them.
-        self._unread_streams: set[str] = set()
-        self._unread: set[tuple[str, int]] = set()
         self._period = period_between(settings.start, None)
         self._unchecked_streams: list[str] = []  # those in which the group starts at a time
 
@@ -158,15 +152,12 @@ class PartitionReader:
                     last = await self._store_start(owned, last, subscription)
         if (start := await self._inbox.assign(owned)) is not None:
             last = owned.start_at(start)
-            self._unread.discard(owned.key)
         ends = self._settings.ends
         stop = None if ends is None else ends[owned.stream].of(owned.partition, created)
         if isinstance(stop, int) and last > stop:
             last = await self._rewind_if_beyond_end(owned, last)
         while not (owned in self.finished or self._starts_beyond(last, stop)):
             last = await self._read_after(owned, last, stop)
-        if owned.key in self._unread:
-            self._warn_of_skipped(owned, last)
         self.finished.add(owned)
         self._inbox.on_change()
         await anyio.sleep_forever()
@@ -232,8 +223,6 @@ class PartitionReader:
                 subscription = await self._subscribe(stack, owned, last, stop)
                 self.deletions_removed |= subscription.deletions_removed
                 last = await self._store_start(owned, last, subscription)
-                if owned.key in self._unread:
-                    self._warn_of_skipped(owned, last)
                 faults = subscription.faults
                 while (responses := await subscription._next_responses()) is not None:
                     if subscription.faults != faults:  # the stream may have been recreated meanwhile
@@ -286,7 +275,7 @@ class PartitionReader:
         """Return the start position that follows a stored cursor."""
         if cursor == FROM_OLDEST:
             return "earliest"
-        return self._start if cursor < 0 else cursor + 1
+        return self._settings.start if cursor < 0 else cursor + 1
 
     async def _wait_until_writable(self, owned: OwnedPartition) -> bool:
         """Wait at the end of a read-only partition. Return False if no partition can deliver any more."""
@@ -309,23 +298,19 @@ class PartitionReader:
             for partition in info.partitions.values()
         )
 
-    # The warnings about the start position.
+    # The check of a start at a time.
 
     async def find_unread_streams(self) -> None:
         """Record the streams for which the group has no stored cursor yet, if its start needs a check.
 
         This must run before the first heartbeat, which makes the coordinator store the start position.
         """
-        if self._settings.start is not None and not self._period.has_start:
+        if not self._period.has_start:
             return
         with suppress(LiftbridgeError):  # a lasting error is reported later, when the partitions are read
             for stream in self._settings.streams:
-                if await self._settings.fetch_cursor(self._member.cursor_id, stream, 0) != -1:
-                    continue
-                if self._period.has_start:
+                if await self._settings.fetch_cursor(self._member.cursor_id, stream, 0) == -1:
                     self._unchecked_streams.append(stream)
-                else:
-                    self._unread_streams.add(stream)
 
     async def check_period(self) -> None:
         """Report what a new group lacks since its start time, also in the partitions of other members."""
@@ -336,23 +321,3 @@ class PartitionReader:
                 partitions = (await router.stream(stream)).partitions
                 timeout = self._settings.options.timeout
                 self.uncovered += await report_uncovered(router, stream, partitions, self._period, timeout)
-
-    def _warn_of_skipped(self, owned: OwnedPartition, last: int) -> None:
-        """Warn once per stream if the default start position skips existing messages."""
-        self._unread.remove((owned.stream, owned.partition))
-        if last < 0:
-            return
-        self._unread = {key for key in self._unread if key[0] != owned.stream}
-        logger.warning(
-            "group %r is new to stream %r and skips the messages that it has already (in partition %d, those "
-            'up to offset %d). Pass start="earliest" to read them with a new group, or start="new" to '
-            "silence this warning; `liftbridge group reset` rewinds this group",
-            self._settings.group,
-            owned.stream,
-            owned.partition,
-            last,
-        )
-
-    def on_assignment(self, assigned: Collection[tuple[str, int]]) -> None:
-        self._unread = {key for key in assigned if key in self._unread or key[0] in self._unread_streams}
-        self._unread_streams.clear()

@@ -40,7 +40,7 @@ class MemberSettings:
     group: str
     consumer: str
     streams: Sequence[str]
-    start: StartPosition | None
+    start: StartPosition
     filter: SubscriptionFilter | None
     checkpoint_interval: float
     handover_timeout: float

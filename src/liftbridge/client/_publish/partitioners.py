@@ -1,7 +1,9 @@
 """Chooses the partition of a message when the caller does not.
 
-`by_key` works as in the official Go client. It uses the unsigned CRC-32 (IEEE) of the key modulo the number
-of partitions, so publishers in both languages send a key to the same partition.
+The default is `by_key`. It uses the unsigned CRC-32 (IEEE) of the key modulo the number of partitions, as do
+the server's PARTITION_BY_KEY and go-liftbridge, so all publishers send a key to the same partition.
+
+Invariant: a message with a key is not sent before the number of partitions is known.
 """
 
 from __future__ import annotations
@@ -11,8 +13,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
-from liftbridge.client.errors import RpcError
+from liftbridge.client.errors import DeadlineExceededError, RpcError, UnavailableError
 from liftbridge.client.values import PartitionInfo, StreamInfo
 from liftbridge.protocol.keys import partition_of_key
 
@@ -27,20 +28,22 @@ class Partitioner(Protocol):
         ...
 
 
-def partition_for(
-    stream: StreamInfo | None, key: bytes, value: bytes, partitioner: Partitioner | None
-) -> int:
-    """Return the partition of a message that names none. In a keyed stream, a key decides it.
+async def stream_to_partition(router: RpcRouter, name: str) -> StreamInfo:
+    """Return the metadata from which to choose partitions. Raises NotFoundError and RpcError."""
+    cached = router.streams.peek(name)
+    # The server verifies the partition of a keyed stream, so there is no need to wait for a refresh.
+    recent = await router.streams.recent(name) if cached is not None and cached.keyed else None
+    return recent or await router.stream(name)
+
+
+def partition_for(stream: StreamInfo, key: bytes, value: bytes, partitioner: Partitioner | None) -> int:
+    """Return the partition of a message that names none. In a keyed stream, a key overrides the partitioner.
 
     Raises ValueError if the partitioner chooses a partition that does not exist.
     """
-    if stream is None:
-        return 0
     count = len(stream.partitions)
-    if key and stream.keyed and isinstance(key, bytes):  # the publish reports a key of another type
-        return partition_of_key(key, count)
-    if partitioner is None:
-        return 0
+    if partitioner is None or (key and stream.keyed):
+        return partition_of_key(key, count) if isinstance(key, bytes) else 0  # the publish reports the type
     chosen = partitioner(stream.name, key, value, count)
     if not 0 <= chosen < count:
         raise ValueError(f"the partitioner chose {chosen}; there are {count} partitions, numbered from 0")
@@ -81,30 +84,36 @@ class RoundRobin:
 class PartitionChooser:
     """Applies the partitioner, or the rule of a keyed stream, without a metadata lookup for each message."""
 
-    def __init__(
-        self, router: RpcRouter, stream: str, partitioner: Partitioner | None, warnings: IgnoredArgumentWarner
-    ) -> None:
+    def __init__(self, router: RpcRouter, stream: str, partitioner: Partitioner | None) -> None:
         self._router = router
         self._stream = stream
-        self._partitioner = partitioner
-        self._warnings = warnings
+        self._partitioner = None if partitioner is by_key else partitioner
         self._info: StreamInfo | None = None
         self.is_expired = True  # `refresh` has to precede `choose`
         self.skipped: set[int] = set()  # the offline partitions that round robin leaves out
-        self._has_fetched_info = False
 
     def expire(self) -> None:
         """Look the stream up again for the next message."""
         self.is_expired = True
 
     async def refresh(self) -> None:
-        """Look the stream up. Raises RpcError if the partitioner lacks the metadata."""
-        await self._look_up_stream()
+        """Look the stream up. Raises NotFoundError and RpcError."""
+        if self._info is None and self._partitioner is None and self._router.streams.peek(self._stream):
+            # The cache may describe a stream that was recreated. Messages that are refused for their
+            # partition cannot be sent to another one, because later ones could have overtaken them.
+            with suppress(RpcError):  # the messages report it
+                await self._router.metadata([self._stream])
+        try:
+            self._info = await stream_to_partition(self._router, self._stream)
+        except (UnavailableError, DeadlineExceededError):
+            if self._info is None:  # otherwise the messages wait for the end of the outage
+                raise
         self.is_expired = False
 
     def choose(self, key: bytes, value: bytes) -> int:
         """Return the partition of a message."""
-        if self._partitioner is by_key and self._info is not None and isinstance(key, bytes):
+        assert self._info is not None
+        if self._partitioner is None and isinstance(key, bytes):
             return partition_of_key(key, len(self._info.partitions))  # the usual case needs no checks
         return partition_for(self._info, key, value, self._partitioner)
 
@@ -116,16 +125,3 @@ class PartitionChooser:
             offline = {each.id for each in partitions if is_offline(each)}
             self.skipped = offline if len(offline) < len(partitions) else set()
             self.expire()
-
-    async def _look_up_stream(self) -> None:
-        if self._partitioner is not None:
-            self._info = await self._router.stream(self._stream)
-            return
-        if not self._has_fetched_info:
-            # The cache may not know yet that the stream is keyed. Messages that are refused for their
-            # partition cannot be sent to another one, because later ones could have overtaken them.
-            self._has_fetched_info = True
-            with suppress(RpcError):  # the messages report it
-                await self._router.metadata([self._stream])
-        self._info = await self._router.streams.recent(self._stream) or self._info
-        self._warnings.check_key(self._info)

@@ -22,8 +22,8 @@ import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._publish.encoding import RequestEncoder
+from liftbridge.client._publish.expected_offsets import require_offset_checks
 from liftbridge.client._publish.future import PublishFuture
-from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
 from liftbridge.client._publish.outbox import Outbox, PublisherSettings
 from liftbridge.client._publish.partitioners import PartitionChooser, Partitioner
 from liftbridge.client._publish.pipeline import PublishPipeline
@@ -53,16 +53,14 @@ class Publisher:
         at_least_once: bool,
         retry_timeout: float = Options.retry_timeout,
         numbered: bool = False,
-        key_warnings: IgnoredArgumentWarner | None = None,
     ) -> None:
         if max_in_flight < 1 or max_bytes < 1 or not ack_timeout > 0:
             raise ValueError("max_in_flight, max_bytes and ack_timeout must be positive")
         self._router = router
         self._settings = PublisherSettings(stream, options, policy, ack_timeout, retry_timeout, at_least_once)
-        self._warnings = key_warnings or IgnoredArgumentWarner(router)
-        self._has_checked_offsets = False
+        self._stream_checks_offsets = False
         self._has_partitioner = partitioner is not None
-        self._partitions = PartitionChooser(router, stream, partitioner, self._warnings)
+        self._partitions = PartitionChooser(router, stream, partitioner)
         self._outbox = Outbox(self._settings, numbered=numbered)
         self._encoder = RequestEncoder(stream, policy)
         self._pipeline = PublishPipeline(
@@ -85,18 +83,23 @@ class Publisher:
         """Queue a message for sending. This waits only while `max_in_flight` or `max_bytes` is reached.
 
         Args:
-            key: The message key, which partitioners and compaction use.
+            key: The message key, which chooses the partition, and which compaction uses.
             headers: Headers to deliver to subscribers with the message.
-            partition: The target partition, or None to let a keyed stream or the partitioner choose.
+            partition: The target partition, or None to let the key or the partitioner choose.
             expected_offset: The offset that the message must get, or -1 for any, as in `Client.publish`.
 
         Returns:
             A future for the ack. If it fails and is not awaited, a warning is logged, and `flush` raises.
 
         Raises:
-            NotFoundError: The partitioner needs the number of partitions, and the stream does not exist.
+            NotFoundError: A key or the partitioner needs the number of partitions, and the stream does not
+                exist.
+            InvalidArgumentError: There is an expected offset, but the stream does not check offsets.
             ClientClosedError: The publisher is closed.
         """
+        if expected_offset != -1 and not self._stream_checks_offsets:
+            await require_offset_checks(self._router, self._settings.stream, expected_offset)
+            self._stream_checks_offsets = True  # the server refuses the messages if that changes
         if self._is_full():
             await self._wait_for_room()
         if partition is None:
@@ -105,9 +108,6 @@ class Publisher:
                 if self._partitions.is_expired:
                     await self._partitions.refresh()
                 partition = self._partitions.choose(key, value)
-        if expected_offset != -1 and not self._has_checked_offsets:
-            self._has_checked_offsets = True
-            await self._warnings.check_expected_offset(self._settings.stream)
         return self._enqueue(value, key, headers, partition, expected_offset)
 
     async def send_batch(self, messages: Iterable[bytes | Outgoing]) -> list[PublishFuture]:

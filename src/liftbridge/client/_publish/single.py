@@ -21,8 +21,7 @@ import anyio
 
 from liftbridge.client._connections.retries import TRANSIENT, RetryBudget, is_temporary
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
-from liftbridge.client._publish.partitioners import Partitioner, partition_for
+from liftbridge.client._publish.partitioners import Partitioner, partition_for, stream_to_partition
 from liftbridge.client._publish.producers import ProducerPool
 from liftbridge.client.errors import (
     AckTimeoutError,
@@ -50,10 +49,9 @@ STALE_PARTITION_STATUSES = (StatusCode.NOT_FOUND, StatusCode.INVALID_ARGUMENT)
 class UnarySender:
     """Chooses a partition and a producer for each `Client.publish` and `Client.append`, and sends it."""
 
-    def __init__(self, router: RpcRouter, options: Options, warnings: IgnoredArgumentWarner) -> None:
+    def __init__(self, router: RpcRouter, options: Options) -> None:
         self._router = router
         self._options = options
-        self._warnings = warnings
         self._producers = ProducerPool()
 
     async def route(
@@ -70,13 +68,9 @@ class UnarySender:
         value = request.value
         refusal: RpcError | None = None
         while True:
-            if partitioner is None:
-                info = await self._router.streams.recent(stream)
-                self._warnings.check_key(info)
-            else:
-                info = await self._router.stream(stream)
-                if refusal is not None and not info.keyed:  # a partitioner is asked only once
-                    raise refusal
+            info = await stream_to_partition(self._router, stream)
+            if refusal is not None and partitioner is not None and not info.keyed:
+                raise refusal  # a partitioner is asked only once
             chosen = partition_for(info, key, value, partitioner)
             if refusal is not None and chosen == request.partition:
                 raise refusal

@@ -1,4 +1,4 @@
-"""A subscription to all partitions of a stream: `subscribe(..., all_partitions=True)`.
+"""A subscription to all partitions of a stream: `subscribe(stream)` of a stream that has several.
 
 Each partition has a task that reads its own `Subscription` and puts the batches into a shared queue. In a
 keyed stream, a filter by keys needs only the partitions of those keys.
@@ -51,6 +51,7 @@ class AllPartitionsSubscription(Subscription):
         self._task = ScopedTask(router.tasks, self._run)
         self._entered = False
         self._tasks: anyio.abc.TaskGroup | None = None
+        self._initial: list[SubscriptionSpec] = []  # the partitions with which reading begins
         self._known: set[int] = set()
         self._reading: dict[int, Subscription | None] = {}  # None until subscribed
         self._behind: set[int] = set()  # with "latest_per_key", the partitions that have not caught up
@@ -61,13 +62,15 @@ class AllPartitionsSubscription(Subscription):
 
     async def __aenter__(self) -> AllPartitionsSubscription:
         self._router.forget(self._spec.stream)
-        info = await self._router.stream(self._spec.stream)
+        await self._open_all(await self._router.stream(self._spec.stream))
+        return self
+
+    async def _open_all(self, info: StreamInfo) -> None:
+        """Subscribe to the partitions in metadata that was just fetched."""
         self._known = set(info.partitions)
         partitions = info.partitions_with(self._spec.keys)
-        self._reading = dict.fromkeys(partitions)
-        self._behind = set(self._reading)
-        await self._task.__aenter__()
-        self._entered = True
+        self._behind = set(partitions)
+        await self._start([replace(self._spec, partition=number) for number in partitions])
         try:
             await self._all_live()
             await self._check_period(partitions)
@@ -76,7 +79,20 @@ class AllPartitionsSubscription(Subscription):
             raise
         if self._spec.is_endless:
             self._watch.begin(self._spec.stream, self._add_partitions)
-        return self
+
+    async def _continue_after(self, first: SubscriptionSpec, info: StreamInfo) -> None:
+        """Take over from the reader of a stream's first partition, without waiting for the subscriptions."""
+        self._known = set(info.partitions)
+        self._catching_up = False
+        added = sorted(self._known - {first.partition})
+        await self._start([first, *(replace(self._spec, partition=each, start="earliest") for each in added)])
+        self._watch.begin(self._spec.stream, self._add_partitions)
+
+    async def _start(self, specs: list[SubscriptionSpec]) -> None:
+        self._initial = specs
+        self._reading = dict.fromkeys(spec.partition for spec in specs)
+        await self._task.__aenter__()
+        self._entered = True
 
     async def _all_live(self) -> None:
         while self._failure is None and None in self._reading.values():
@@ -136,8 +152,8 @@ class AllPartitionsSubscription(Subscription):
     async def _run(self) -> None:
         try:
             async with anyio.create_task_group() as self._tasks:
-                for number in list(self._reading):
-                    self._tasks.start_soon(protected(self._read), replace(self._spec, partition=number))
+                for spec in self._initial:
+                    self._tasks.start_soon(protected(self._read), spec)
         finally:
             if self._reading and self._failure is None and not self._ended:
                 self._failure = ClientClosedError("the subscription was stopped before its end")

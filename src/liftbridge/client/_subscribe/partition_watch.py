@@ -27,8 +27,6 @@ class PartitionWatcher:
         self._interval = options.metadata_interval
         self._watchers: dict[MetadataCallback, str] = {}
         self._running = False
-        self.warned: set[str] = set()
-        """The streams for which the warning about unread partitions was already logged."""
 
     def begin(self, stream: str, watcher: MetadataCallback) -> None:
         """Call `watcher` with the stream's metadata after every poll, until `end` is called."""

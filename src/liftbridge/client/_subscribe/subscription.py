@@ -189,7 +189,8 @@ class Subscription:
     stop position or, in reverse, at the oldest message. A range without messages yields nothing.
 
     Raises:
-        InvalidArgumentError: `start` and `stop` are offsets in the wrong order.
+        InvalidArgumentError: `start` and `stop` are offsets in the wrong order, or an offset is given for
+            several partitions.
         StreamDeletedError: The stream was deleted.
         PartitionPausedError: The partition was paused, and `resume` is False.
         PartitionReadonlyError: The partition is read-only and was read to its end.

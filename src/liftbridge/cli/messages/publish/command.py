@@ -47,10 +47,12 @@ def parser() -> argparse.ArgumentParser:
         "-p",
         type=integer(0),
         metavar="N",
-        help="partition to publish to (default: 0, or in a keyed stream that of the key)",
+        help="partition to publish to (default: that of the key, or 0 without a key)",
     )
     where.add_argument(
-        "--partitioner", choices=PARTITIONERS, help="choose each message's partition by key or round-robin"
+        "--partitioner",
+        choices=PARTITIONERS,
+        help="choose each message's partition by key (default) or round-robin",
     )
     where.add_argument(
         "--expected-offset",
@@ -133,7 +135,7 @@ def parser() -> argparse.ArgumentParser:
         help="deliver the job to workers at this time",
     )
     what.add_argument("--rate", type=float, metavar="N", help="publish at most N messages per second")
-    what.add_argument("--ack", choices=_ACKS, default="leader", help="ack policy (default: leader)")
+    what.add_argument("--ack", choices=_ACKS, default="all", help="ack policy (default: all)")
     what.add_argument(
         "--verbose", "-v", action="store_true", help="print the offset of each stored message, even in a pipe"
     )

@@ -35,8 +35,6 @@ async def publish_to_stream(options: argparse.Namespace, client: lc.Client, outp
         async with aclosing(input_batches(options)) as batches:
             async for batch in batches:
                 message = batch[0].message
-                if partitioner is None and message.key and message.partition is None:
-                    message = _with_partition(message, await _default_partition(client, options.name, output))
                 with output.warnings_as_notes():
                     ack = await client.publish(
                         options.name,
@@ -62,8 +60,6 @@ async def _publish_pipelined(
         output, options.name, single=options.value is not None, verbose=options.verbose
     )
     sent, settled = anyio.create_memory_object_stream[SentBatch](_MAX_PENDING_BATCHES)
-    needs_default = partitioner is None
-    default = None
     # These formats name the partitions that the messages had in the stream that they come from.
     has_partitions = options.input in ("json", "csv") and options.partition is None
     keyed = await _is_keyed(client, options.name)
@@ -81,46 +77,21 @@ async def _publish_pipelined(
             tasks.start_soon(tally.settle, settled)
             async with sent, aclosing(input_batches(options)) as batches:
                 while batch := await tally.next_batch(batches):
-                    if needs_default and any(entry.message.partition is None for entry in batch):
-                        needs_default = False
-                        default = await _default_partition(client, options.name, output)
                     if keyed and not all(entry.message.key for entry in batch):
                         warn(missing_key_note(options.name))
                     futures = await publisher.send_batch(
-                        [_with_partition(entry.message, default, by_key=by_key) for entry in batch]
+                        [_placed_by_key(entry.message) if by_key else entry.message for entry in batch]
                     )
                     await sent.send((batch, futures))
     tally.maybe_lost = publisher.maybe_lost
     tally.end()
 
 
-def _with_partition(message: lc.Outgoing, default: int | None, *, by_key: bool = False) -> lc.Outgoing:
-    """Give a message that has a key but no partition the default one explicitly.
-
-    The client would otherwise log a warning that refers to Python arguments rather than to flags. With
-    `by_key`, the key decides even if the message names a partition.
-    """
-    if message.key and (by_key or message.partition is None):
-        return message._replace(partition=default)
-    return message
+def _placed_by_key(message: lc.Outgoing) -> lc.Outgoing:
+    return message._replace(partition=None) if message.key else message
 
 
 async def _is_keyed(client: lc.Client, name: str) -> bool:
     with contextlib.suppress(lc.RpcError):  # the publish itself will report the error
         return (await client.stream(name)).keyed
     return False
-
-
-async def _default_partition(client: lc.Client, name: str, output: CommandOutput) -> int | None:
-    """Return None if keys choose the partition. Otherwise return 0, and warn if there are several."""
-    with contextlib.suppress(lc.RpcError):  # the publish itself will report the error
-        info = await client.stream(name)
-        if info.keyed:
-            return None
-        count = len(info.partitions)
-        if count > 1:
-            output.note(
-                f"publishing to partition 0 of {count} of stream {name}; --partitioner key or round-robin "
-                "uses all of them, --partition N another"
-            )
-    return 0
