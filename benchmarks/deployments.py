@@ -171,6 +171,7 @@ def liftbridge(settings: Settings, directory: Path, secrets: Path, python: str) 
             "tls.client.authz.model": f"{secrets}/model.conf",
             "tls.client.authz.policy": f"{secrets}/policy.csv",
             "tls.client.authz.tokens": f"{secrets}/tokens",
+            "clustering.secret": "a secret that only these servers share",
             "quotas.client.publish.messages": 100_000_000,
             "quotas.client.read.bytes": 1 << 40,
         }

@@ -21,9 +21,10 @@ RUN groupadd --gid 10001 liftbridge \
  && useradd --uid 10001 --gid liftbridge --no-create-home --home-dir /var/lib/liftbridge liftbridge \
  && install --directory --mode 700 --owner liftbridge --group liftbridge /var/lib/liftbridge
 COPY --from=build /opt/liftbridge /opt/liftbridge
-# A configuration file overrides the two defaults.
+# A configuration file overrides the three defaults. The host :: means all interfaces of the container.
 ENV PATH=/opt/liftbridge/bin:$PATH \
     LIFTBRIDGE_DEFAULT_DATA_DIR=/var/lib/liftbridge/data \
+    LIFTBRIDGE_DEFAULT_HOST=:: \
     LIFTBRIDGE_DEFAULT_HTTP_LISTEN=:9300 \
     LIFTBRIDGE_READY_URL_FILE=/dev/shm/liftbridge-ready-url
 # By number, so that Kubernetes can see that it is not root.

@@ -16,6 +16,7 @@ ACTIONS = (
     "Publish",
     "PublishToSubject",
     "Subscribe",
+    "JoinConsumerGroup",
 )
 RULES = [f"p, joe, *, {action}" for action in ACTIONS]
 

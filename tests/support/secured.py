@@ -16,6 +16,7 @@ from calls import TIMEOUT
 from cryptography import x509
 from harness import Server
 
+from liftbridge.broker.authz.rpcs import RPCS
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol import token_file as tokens
 from liftbridge.protocol.token_file import NEVER
@@ -33,6 +34,17 @@ e = some(where (p.eft == allow))
 [matchers]
 m = r.sub == p.sub && r.obj == p.obj && r.act == p.act
 """
+
+
+def all_rules(client: str, *resources: str) -> list[str]:
+    """The rules of `MODEL` that let a client do everything with these streams, subjects and groups."""
+    checks = [check for rpc in RPCS.values() for check in rpc.checks]
+    rules = (
+        f"p, {client}, {check.resource or resource}, {check.action}"
+        for check in checks
+        for resource in resources
+    )
+    return list(dict.fromkeys(rules))
 
 
 class Files:
@@ -78,6 +90,7 @@ class Files:
             config["tls.client.authz.enabled"] = True
             config["tls.client.authz.model"] = str(self.model)
             config["tls.client.authz.policy"] = str(self.policy)
+            config["clustering.secret"] = "a secret that only these servers share"
         return config | {key.replace("_", "."): value for key, value in more.items()}
 
     def credentials(self, name: str | None, server: trustme.CA | None = None) -> grpc.ChannelCredentials:

@@ -51,7 +51,6 @@ async def test_wrong_secret_does_not_create_a_second_cluster(cluster):
     assert "with another clustering.secret than this server" in error
     await wait_log("s1", "not accepted as a server of this cluster: server s2 at")
     assert log_of("s1").count("has another clustering.secret") == 1
-    assert "can join this cluster" not in log_of("s1")
     assert not (cluster.directories["s2"] / "metadata").exists()
     await start(cluster, "s2")
     assert await members("s2") == ["s1", "s2"]
@@ -93,7 +92,6 @@ async def test_unknown_server_gets_no_vote_in_a_single_server_cluster(cluster):
     """Without a secret, anybody on NATS can join. Without a vote, a guest cannot block the cluster."""
     await form_seed(cluster)
     await join(cluster, "s2")
-    assert "any server that reaches NATS and this port can join this cluster" in log_of("s1")
     await create("s1", "before")
     assert await members("s1") == ["s1", "s2"]
     cluster.kill("s2")

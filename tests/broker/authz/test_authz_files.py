@@ -259,8 +259,8 @@ def test_lookup_time_does_not_depend_on_number_of_rules(load):
     rules = "".join(f"p, c{number}, s{number}, Publish\n" for number in range(2_000))
     policy = load(rules=rules)
     tried = []
-    matches = policy._matcher.matches
-    object.__setattr__(policy._matcher, "matches", lambda r, p: tried.append(p) or matches(r, p))
+    matches = policy.matcher.matches
+    object.__setattr__(policy.matcher, "matches", lambda r, p: tried.append(p) or matches(r, p))
     assert policy.allows("c1999", "s1999", "Publish")
     assert not policy.allows("c1999", "s1", "Publish")
     assert tried == [("c1999", "s1999", "Publish")]

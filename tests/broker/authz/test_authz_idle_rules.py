@@ -61,21 +61,52 @@ def test_expression_of_the_model_decides_what_can_apply(idle):
     assert idle(matcher(PATTERNS), "p, *, *, *", "p, ann, orders*, Fetch*", "p, ann, orders, Sub*") == []
     assert len(idle(matcher(PATTERNS), "p, *, *, Pub", "p, ann, orders, publish*")) == 2
     assert idle(matcher("r.sub == p.sub"), "p, ann, anything, at all") == []
-    assert idle(matcher("r.sub == 'root' || r.act == p.act"), "p, ann, x, none") == []
+    assert idle(matcher("r.sub == 'root'"), "p, ann, x, none") == []
+    assert len(idle(matcher(PATTERNS), "p, ann, or ders, Publish")) == 1
     assert idle(matcher("r.act != p.act"), "p, ann, x, none") == []
     assert idle(matcher("!(r.act in ('Publish', p.act))"), "p, ann, x, none") == []
     assert len(idle(matcher("r.act in ('publish', p.act)"), "p, ann, x, none")) == 1
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        f'r.sub == "admin" || ({MATCHER})',
+        f'({MATCHER}) || r.act == "FetchMetadata"',
+        f'r.sub != "" && (r.sub in ("admin", "root") || {MATCHER})',
+        f'g(r.sub, "admins") || {PATTERNS}',
+        '(r.sub == "admin" || r.sub == p.sub) && (r.sub == "admin" || r.obj == p.obj && r.act == p.act)',
+    ],
+)
+def test_clients_that_need_no_rule_do_not_hide_a_wrong_one(idle, expression):
+    model = matcher(expression) + "[role_definition]\ng = _, _\n"
+    (said,) = idle(model, "p, ann, orders, Publish", "p, ann, orders, Subscibe", "p, ann, *, Status")
+    assert said == "line 2 can never apply: there is no action 'Subscibe'; did you mean Subscribe?"
+
+
+def test_rule_that_applies_through_an_alternative_is_not_reported(idle):
+    model = matcher('r.sub == p.sub && (r.obj == p.obj || r.obj == "*") && r.act == p.act')
+    assert idle(model, "p, ann, orders, FetchMetadata") == []
+    assert idle(MODEL, "p, ann, logs.example.org:9292, CreateMirror") == []
 
 
 def test_rule_that_the_effect_ignores_is_reported(idle):
     (said,) = idle(with_effect("some(where (p.eft == allow))"), "p, ann, orders, Publish, deny")
     assert "ignores rules that deny" in said
     assert idle(with_effect(BOTH), "p, ann, orders, Publish, deny") == []
+    (said,) = idle(with_effect("!some(where (p.eft == deny))"), "p, ann, orders, Publish, allow")
+    assert "ignores rules that allow" in said
 
 
-def test_unknown_role_is_reported_where_rules_can_deny(idle):
-    model = with_effect(BOTH).replace("r.sub == p.sub", "g(r.sub, p.sub)") + "[role_definition]\ng = _, _\n"
-    rules = "p, guests, wages, Subscribe, deny", "g, joe, visitors", "g, visitors, guests", "g, ann, guest"
+def test_role_that_a_request_can_name_is_not_reported(idle):
+    model = matcher("g(r.sub, r.obj) && r.act == p.act") + "[role_definition]\ng = _, _\n"
+    assert idle(model, "p, x, x, Publish", "g, ann, orders") == []
+
+
+@pytest.mark.parametrize(("effect", "rule"), [(BOTH, "deny"), ("some(where (p.eft == allow))", "allow")])
+def test_unknown_role_is_reported(idle, effect, rule):
+    model = with_effect(effect).replace("r.sub == p.sub", "g(r.sub, p.sub)") + "[role_definition]\ng = _, _\n"
+    rules = f"p, guests, wages, Subscribe, {rule}", "g, joe, visitors", "g, visitors, guests", "g, ann, guest"
     (said,) = idle(model, *rules)
     assert said == "line 4 can never apply: no rule names the role 'guest'"
 

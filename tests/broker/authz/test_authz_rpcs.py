@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import pytest
 import trio
 from google.protobuf.descriptor import FieldDescriptor
-from secured import MODEL
+from secured import MODEL, all_rules
 
 import liftbridge.client
 from liftbridge.broker.authz import AuditLog, RpcAuthorizer, identity_of
-from liftbridge.broker.authz.rpcs import ACTIONS, API_RPCS, CLUSTER_RPCS, RECORD_SUBJECT, RPCS
+from liftbridge.broker.authz.rpcs import ACTIONS, API_RPCS, CLUSTER_RPCS, RPCS
 from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode
 from liftbridge.proto import api_pb2, cluster_pb2, queue_pb2
 from liftbridge.protocol.names import CLUSTER_SERVICE
@@ -29,13 +29,11 @@ def call(method: str, name: str = "joe") -> CallContext:
     return CallContext(method, "ipv4:10.0.0.1:1", peer_certificate={"subject": subject})
 
 
-def authorizer(
-    directory: Path, *rules: str, groups: bool = True, model: str = MODEL, namespace: str = ""
-) -> RpcAuthorizer:
+def authorizer(directory: Path, *rules: str, model: str = MODEL, namespace: str = "") -> RpcAuthorizer:
     (directory / "model.conf").write_text(model)
     (directory / "policy.csv").write_text("\n".join(rules))
     files = directory / "model.conf", directory / "policy.csv"
-    return RpcAuthorizer(*files, audit=AuditLog(10, 100), groups=groups, namespace=namespace)
+    return RpcAuthorizer(*files, audit=AuditLog(10, 100), namespace=namespace)
 
 
 def request_of(method: str, resource: str):
@@ -100,11 +98,10 @@ async def test_method_with_several_actions_requires_all_of_them(tmp_path, method
     checks = API_RPCS[method].checks
     rules = {f"p, joe, {check.resource or 'r1'}, {check.action}" for check in checks}
     context, request = call(f"/proto.API/{method}"), request_of(method, "r1")
-    known = f"p, somebody, else, {RECORD_SUBJECT}"  # a policy that knows the action
-    over = authorizer(tmp_path, known, *rules).admit(context, request, lambda status: None)
+    over = authorizer(tmp_path, *rules).admit(context, request, lambda status: None)
     assert (over is not None) == method.startswith(("Subscribe", "Consume"))
     for missing in rules:
-        some = authorizer(tmp_path, known, *(rule for rule in rules if rule != missing))
+        some = authorizer(tmp_path, *(rule for rule in rules if rule != missing))
         with pytest.raises(RpcFailedError) as error:
             some.admit(context, request, lambda status: None)
         assert error.value.status.status_code is StatusCode.PERMISSION_DENIED
@@ -112,36 +109,21 @@ async def test_method_with_several_actions_requires_all_of_them(tmp_path, method
         assert some.audit.calls_denied == 1
 
 
-async def test_policy_without_subject_rules_allows_subjects_with_a_warning(tmp_path, caplog):
-    old = "p, dev, dev-*, CreateStream"
+async def test_subjects_are_checked_whether_or_not_the_policy_has_rules_for_them(tmp_path):
     model = MODEL.replace("r.obj == p.obj", "keyMatch(r.obj, p.obj)")
-    context = call("/proto.API/CreateStream", "dev")
 
-    def create(guard, subject):
-        caplog.clear()
+    def create(subject, *rules):
+        guard = authorizer(tmp_path, "p, dev, dev-*, CreateStream", *rules, model=model)
         request = api_pb2.CreateStreamRequest(name="dev-payroll", subject=subject)
-        guard.admit(context, request, lambda status: None)
-        return [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+        guard.admit(call("/proto.API/CreateStream", "dev"), request, lambda status: None)
 
-    guard = authorizer(tmp_path, old, model=model)
-    assert "has no rule with the action RecordSubject" in caplog.text
-    assert create(guard, "dev-payroll") == []
-    (line,) = create(guard, "payroll")
-    assert line.startswith("allowed without a rule: client 'dev', action RecordSubject, resource 'payroll'")
-    caplog.clear()
-    guard = authorizer(tmp_path, old, "p, dev, dev.*, RecordSubject", model=model)
-    assert not caplog.records
-    assert create(guard, "dev.payroll") == create(guard, "dev.>") == []
+    rule = "p, dev, dev.*, RecordSubject"
+    create("dev.payroll", rule)
+    create("dev.>", rule)
     for subject in ("payroll", ">", "*", "dev-payroll"):
-        with pytest.raises(RpcFailedError, match="not authorized to call RecordSubject"):
-            create(guard, subject)
-
-
-@pytest.mark.parametrize("rule", ["g, RecordSubject, all", "p, ann, x, ^(CreateStream|RecordSubject)$"])
-def test_subject_action_is_found_in_any_policy_column(tmp_path, rule):
-    model = MODEL.replace("r.act == p.act", "(regexMatch(r.act, p.act) || g(r.act, p.act))")
-    model += "[role_definition]\ng = _, _\n"
-    assert authorizer(tmp_path, rule, model=model)._subjects_checked
+        for rules in ((), (rule,)):
+            with pytest.raises(RpcFailedError, match="not authorized to call RecordSubject"):
+                create(subject, *rules)
 
 
 async def test_client_cannot_publish_to_internal_subjects(tmp_path):
@@ -168,14 +150,13 @@ async def test_client_without_a_name_cannot_start_publishing(tmp_path):
 @pytest.mark.parametrize("method", ["SetCursor", "FetchCursor"])
 @pytest.mark.parametrize("prefix", ["__group:", "__group-begun:"])
 async def test_cursors_of_a_group_need_its_permission(tmp_path, method, prefix):
-    def admit(cursor_id, groups=True):
-        guard = authorizer(tmp_path, f"p, joe, s, {method}", "p, joe, own, JoinConsumerGroup", groups=groups)
+    def admit(cursor_id):
+        guard = authorizer(tmp_path, f"p, joe, s, {method}", "p, joe, own, JoinConsumerGroup")
         request = getattr(api_pb2, f"{method}Request")(stream="s", cursorId=cursor_id)
         guard.admit(call(f"/proto.API/{method}"), request, lambda status: None)
 
     admit("plain")
     admit(f"{prefix}own")
-    admit(f"{prefix}other", groups=False)
     for group in ("other", "__group:own", "own,s"):
         with pytest.raises(RpcFailedError, match=f"JoinConsumerGroup on resource '{group}'"):
             admit(prefix + group)
@@ -183,7 +164,7 @@ async def test_cursors_of_a_group_need_its_permission(tmp_path, method, prefix):
 
 async def test_group_calls_are_audited_and_require_a_client_name(tmp_path, caplog):
     caplog.set_level(10, "liftbridge.audit")
-    guard = authorizer(tmp_path, groups=False)
+    guard = authorizer(tmp_path, "p, joe, g, JoinConsumerGroup")
     request = api_pb2.JoinConsumerGroupRequest(groupId="g")
     guard.admit(call("/proto.API/JoinConsumerGroup"), request, lambda status: None)
     assert "allowed: client 'joe', action JoinConsumerGroup, resource 'g'" in caplog.text
@@ -205,26 +186,28 @@ async def test_operators_need_the_action_of_the_same_name(tmp_path, rpc):
         "PlanRestore": "BeginRestore",
         "RestoreState": "RestoreMessages",
         "SkipMessage": "ResetGroup",
+        "PlanStreamEdit": "EditStream",
         "DeleteGroupStream": "DeleteGroup",
         "FetchInventory": "Subscribe",
     }.get(rpc, rpc)
     message = SimpleNamespace(
-        stream="*", add_subjects=[], source="*", subject="", resume=False, has_cursors=False
+        stream="s", add_subjects=[], source="s", subject="", resume=False, has_cursors=False
     )
     more = {
         "CreateMirror": ["CreateStream"],
         "PlanRestore": ["RestoreMessages", "Subscribe", "SetStreamReadonly"],
     }
-    also = [f"p, joe, *, {action}" for action in more.get(rpc, ())]
-    allowing = authorizer(tmp_path, f"p, joe, *, {method}", *also)
+    rules = {rule.rpartition(" ")[2]: rule for rule in all_rules("joe", "s")}
+    also = [rules[action] for action in more.get(rpc, ())]
+    allowing = authorizer(tmp_path, rules[method], *also)
     assert allowing.admit(context, message, lambda status: None) is None
-    others = [*also, *(f"p, joe, *, {other}" for other in CLUSTER_RPCS if other != method)]
+    others = [rule for action, rule in rules.items() if action != method]
     with pytest.raises(RpcFailedError, match=f"not authorized to call {method} on resource"):
         authorizer(tmp_path, *others).admit(context, message, lambda status: None)
 
 
 async def test_service_missing_in_the_authorization_table_is_denied(tmp_path):
-    rules = ["p, joe, *, Status", "p, joe, s, Status"]
+    rules = ["p, joe, *, Status"]
     with pytest.raises(RpcFailedError, match="not authorized to call Status"):
         authorizer(tmp_path, *rules).admit(call("/some.Other/Status"), None, lambda status: None)
 

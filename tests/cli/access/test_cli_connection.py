@@ -185,7 +185,10 @@ def test_invalid_context_is_rejected_and_paths_become_absolute(tmp_path, monkeyp
 
 def test_context_with_client_certificate_passes_authorization(tmp_path):
     files = Files(tmp_path / "files")
-    files.write_policy("p, ann, *, FetchMetadata", "p, ann, s, CreateStream", "p, ann, s, Publish")
+    files.write_policy(
+        "p, ann, *, FetchMetadata",
+        *(f"p, ann, s, {each}" for each in ("CreateStream", "RecordSubject", "Publish")),
+    )
     pair = files.ca.issue_cert("ann@example.org", common_name="ann")
     pair.private_key_pem.write_to_path(str(tmp_path / "ann.key"))
     pair.cert_chain_pems[0].write_to_path(str(tmp_path / "ann.pem"))

@@ -194,8 +194,6 @@ class TokenServers(Servers):
         config = files.config(
             tls_client_auth_enabled=False,
             tls_client_authz_tokens=str(files.tokens),
-            tls_client_authz_groups_enabled=True,
-            clustering_secret="a secret that only these servers share",
             clustering_tls_ca=self.ca,
             cursors_stream_partitions=1,
         )

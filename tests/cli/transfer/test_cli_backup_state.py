@@ -315,6 +315,7 @@ def test_documented_rights_are_enough_and_missing_ones_are_named(tmp_path, file,
     on_stream = ("CreateStream", "RecordSubject", "Publish", "Subscribe", "SetCursor")
     files.write_policy(
         *(f"p, ann, *, {each}" for each in everywhere),
+        f"p, ann, {GROUP}, JoinConsumerGroup",
         *(f"p, ann, {name}, {each}" for name in ("s", "compacted") for each in on_stream),
         *(f"p, bob, *, {each}" for each in ("FetchMetadata", "BeginRestore", "RestoreMessages")),
         *(

@@ -784,7 +784,10 @@ def test_file_lists_what_was_removed_or_unreadable_during_the_backup():
 
 def test_permission_to_subscribe_is_enough(tmp_path):
     files = Files(tmp_path)
-    admin = [f"p, admin, {NAME}, {action}" for action in ("CreateStream", "Publish", "PurgeStream")]
+    admin = [
+        f"p, admin, {NAME}, {action}"
+        for action in ("CreateStream", "RecordSubject", "Publish", "PurgeStream")
+    ]
     everybody = [f"p, {name}, *, FetchMetadata" for name in ("admin", "reader")]
     files.write_policy(*admin, *everybody, "p, admin, *, ResetGroup", f"p, reader, {NAME}, Subscribe")
     with Server(tmp_path / "server", CONFIG | files.config()) as server:

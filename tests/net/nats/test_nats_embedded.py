@@ -303,6 +303,22 @@ async def test_configuration_file_replaces_all_settings(nursery: trio.Nursery, t
     assert config.read_text() == text and "Server is ready" in log_file.read_text()
 
 
+async def test_file_without_a_host_opens_its_ports_on_loopback(nursery, tmp_path):
+    config = tmp_path / "nats.conf"
+    config.write_text("port: -1\nhttp_port: -1\n")
+    nats = make(tmp_path / "run", config_file=config)
+    assert await nursery.start(nats.run) == nats.bound_url
+    (ports,) = (tmp_path / "run" / "ports").iterdir()
+    hosts = {kind: [address(url)[0] for url in urls] for kind, urls in json.loads(ports.read_text()).items()}
+    assert hosts == {"nats": ["127.0.0.1"], "monitoring": ["127.0.0.1"]}
+
+
+async def test_route_port_without_an_address_is_refused(tmp_path):
+    config = tmp_path / "nats.conf"
+    config.write_text("listen: 127.0.0.1:-1\ncluster { name: c, port: -1 }\n")
+    assert "`cluster` has a port but no address" in await fails(make(tmp_path / "run", config_file=config))
+
+
 async def test_configuration_file_can_enable_tls(nursery: trio.Nursery, tmp_path: Path) -> None:
     pair = trustme.CA().issue_cert("localhost")
     pair.private_key_pem.write_to_path(str(tmp_path / "key"))
@@ -320,16 +336,16 @@ async def test_configuration_file_can_enable_tls(nursery: trio.Nursery, tmp_path
 async def test_server_on_all_interfaces_is_reached_through_loopback(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:
-    nats = make(tmp_path, host=None)
+    nats = make(tmp_path, host="")
     url = await nursery.start(nats.run)
     assert address(url)[0] == "127.0.0.1"
-    assert '"0.0.0.0"' in (tmp_path / "nats-server.conf").read_text()
+    assert address(nats.bound_url) == ("0.0.0.0", address(url)[1])
 
 
-def test_defaults_equal_those_of_nats(tmp_path: Path) -> None:
+def test_default_is_the_usual_port_on_loopback(tmp_path: Path) -> None:
     nats = EmbeddedNats(log_to=LOG, runtime_dir=tmp_path)
     text = nats._write_config().read_text()
-    assert 'host: "0.0.0.0"\nport: 4222\n' in text
+    assert 'host: "127.0.0.1"\nport: 4222\n' in text
     assert "http" not in text and "jetstream" not in text
 
 

@@ -1,4 +1,5 @@
-"""Three servers on three machines form a cluster over NATS, with default settings and behind port mappings.
+"""Three servers on three machines form a cluster over NATS, on all interfaces and behind port mappings.
+Servers that listen on loopback, as by default, say why they form none.
 
 Each "machine" is a network namespace on a bridge, as containers on one network are. Needs root and `ip`.
 """
@@ -100,13 +101,31 @@ class Machines:
         self._wait(log, "listening\n")
         return log
 
-    def start_server(self, number, *arguments):
-        """Start a server, and wait until it serves clients."""
+    def spawn_server(self, number, *arguments, listen=""):
+        """Start a server; returns the file with its log."""
         path = self._log()
         with open(os.devnull) as nothing, path.open("w") as log:
             files = nothing.fileno(), log.fileno(), log.fileno()
-            self.processes.append(start_python(self._words(number, arguments), UNRELATED, files))
-        self._wait(path, "serving clients on")
+            environment = UNRELATED | {"LIFTBRIDGE_LISTEN": listen}
+            self.processes.append(start_python(self._words(number, arguments), environment, files))
+        return path
+
+    def start_server(self, number, *arguments, listen="", says="serving clients on"):
+        """Start a server, and wait until it serves clients or says something else."""
+        self._wait(self.spawn_server(number, *arguments, listen=listen), says)
+
+    def refusal(self, number, *arguments):
+        """Return the log of a server that refuses to start."""
+        log = self.spawn_server(number, *arguments)
+        assert self.processes[-1].wait(SECONDS) != 0
+        self.processes.pop()
+        return log.read_text()
+
+    def settings(self, number):
+        """Return the flags of a server. The first one is the seed."""
+        flags = ["--data-dir", self.directory / f"data{number}", "--server-id", f"server-{number}"]
+        flags += ["--nats-servers", f"nats://{PREFIX}.1:4222"]
+        return [*flags, "--raft-bootstrap-seed"] if number == 0 else flags
 
     def liftbridge(self, number, *arguments):
         """Run a command and return its output."""
@@ -137,19 +156,40 @@ def _no_settings_in_the_environment(monkeypatch):
         monkeypatch.delenv(name)
 
 
-def test_servers_with_default_settings_form_a_cluster_over_nats_alone(network, tmp_path):
+def test_servers_on_all_interfaces_form_a_cluster_over_nats_alone(network, tmp_path):
     with Machines(network, tmp_path) as machines:
         machines.start_nats()
         for number in range(3):
-            settings = ["--data-dir", tmp_path / f"data{number}", "--server-id", f"server-{number}"]
-            settings += ["--nats-servers", f"nats://{PREFIX}.1:4222"]
-            settings += ["--raft-bootstrap-seed"] if number == 0 else []
-            machines.start_server(number, *settings)
+            machines.start_server(number, *machines.settings(number), listen=":9292")
         machines.liftbridge(2, "stream", "create", "orders", "--replication-factor", "3")
         machines.liftbridge(1, "publish", "orders", "hello", "--ack", "all")
         assert "hello" in machines.liftbridge(2, "subscribe", "orders", "--until-end")
         brokers = machines.liftbridge(0, "cluster", "brokers")
         assert set(re.findall(r"10\.213\.77\.\d:9292", brokers)) == {f"{PREFIX}.{n}:9292" for n in (1, 2, 3)}
+
+
+def test_server_on_loopback_neither_joins_nor_returns_to_a_cluster_of_other_machines(network, tmp_path):
+    with Machines(network, tmp_path) as machines:
+        machines.start_nats()
+        machines.start_server(0, *machines.settings(0), listen=":9292")
+        refusals = [machines.refusal(1, *machines.settings(1))]
+        machines.start_server(1, *machines.settings(1), listen=":9292")
+        member = machines.processes.pop()
+        member.terminate()
+        member.wait(SECONDS)
+        refusals.append(machines.refusal(1, *machines.settings(1)))
+    for log in refusals:
+        assert f"server server-0 of the cluster runs on another machine ({PREFIX}.1)" in log
+        assert "listens only on 127.0.0.1:9292. On every server, set the key listen" in log
+
+
+def test_servers_name_the_setting_that_a_seed_on_loopback_lacks(network, tmp_path):
+    with Machines(network, tmp_path) as machines:
+        machines.start_nats()
+        machines.start_server(0, *machines.settings(0))
+        assert "server server-0 of the cluster runs on another" in machines.refusal(1, *machines.settings(1))
+        hint = "server-0 listens only on loopback: if it runs on another machine, set the key listen"
+        machines.start_server(2, *machines.settings(2), listen=":9292", says=hint)
 
 
 def test_servers_behind_port_mappings_reach_each_other(network, tmp_path):

@@ -15,11 +15,11 @@ from servers import NO_FAILOVER, Servers, metadata, until
 from liftbridge.proto import api_pb2, cluster_pb2
 
 Code = grpc.StatusCode
-ACTIONS = "CreateStream", "Publish", "Subscribe", "SetCursor", "DescribeReaders"
+ACTIONS = "CreateStream", "RecordSubject", "Publish", "Subscribe", "SetCursor", "DescribeReaders"
 
 
 class SecuredServers(Servers):
-    """Two servers with mutual TLS, tokens and no cluster secret. `admin` and `reader` have rights."""
+    """Two servers with mutual TLS and tokens. `admin` and `reader` have rights."""
 
     def __init__(self, directory, settings):
         self._admins = {}
@@ -36,7 +36,9 @@ class SecuredServers(Servers):
 
     def allow(self, *rules):
         admin = (f"p, admin, {name}, {action}" for name in self.names for action in ACTIONS)
-        self.files.write_policy("p, admin, *, FetchMetadata", *admin, *rules)
+        self.files.write_policy(
+            "p, admin, *, FetchMetadata", "p, admin, g, JoinConsumerGroup", *admin, *rules
+        )
 
     def _api(self, server):
         if server.process not in self._admins:

@@ -5,10 +5,9 @@ from calls import until
 from harness import run_command
 from ports import free_port
 from proxies import NGINX, documented, fix_ports, running
-from secured import Files
+from secured import Files, all_rules
 from servers import NO_FAILOVER, Servers
 
-from liftbridge.broker.authz.rpcs import ACTIONS
 from liftbridge.client import sync
 
 
@@ -27,8 +26,8 @@ def _command(tmp_path):
         return done.out.split()
 
     files, port, token = Files(tmp_path / "files"), free_port(), tmp_path / "token"
-    ca, actions = str(files.directory / "ca.pem"), set(ACTIONS) - {"RecordSubject"}
-    files.write_policy(*(f"p, ann, {name}, {each}" for name in ("*", "carts", "copy") for each in actions))
+    ca = str(files.directory / "ca.pem")
+    files.write_policy(*all_rules("ann", "carts", "copy"))
     token.touch(mode=0o600)
     token.write_text(files.add_token("ann"))
     settings = files.config(

@@ -9,10 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 import released
-from secured import Files
+from secured import Files, all_rules
 from servers import NO_FAILOVER, Servers, until
 
-from liftbridge.broker.authz.rpcs import ACTIONS
 from liftbridge.client import AckPolicy, Reason, RpcError, sync
 
 pytestmark = pytest.mark.timeout(900)  # the released version may have to be built first
@@ -34,9 +33,9 @@ def servers(request, tmp_path_factory):
     """The first server runs the release and is the controller."""
     directory = tmp_path_factory.mktemp("mixed")
     files = Files(directory / "files")
-    resources = ("*", "__cursors", *NAMES, *(f"{name}.{end}" for name in NAMES for end in ("dead", "large")))
+    resources = ("q", "__cursors", *NAMES, *(f"{name}.{end}" for name in NAMES for end in ("dead", "large")))
     token = files.add_token("admin")
-    files.write_policy(*(f"p, admin, {name}, {action}" for name in resources for action in ACTIONS))
+    files.write_policy(*all_rules("admin", *resources))
     config = files.config(
         tls_client_authz_tokens=str(files.tokens),
         clustering_tls_ca=str(directory / "files" / "ca.pem"),

@@ -8,10 +8,9 @@ import pytest
 import released
 from calls import TIMEOUT, refused
 from chaos.network import Network
-from secured import Files
+from secured import Files, all_rules
 from servers import NO_FAILOVER, metadata, until
 
-from liftbridge.broker.authz.rpcs import ACTIONS
 from liftbridge.client import Move, sync
 from liftbridge.proto import api_pb2
 
@@ -26,7 +25,7 @@ class SecuredNetwork(Network):
 
     def __init__(self, directory):
         self.files = files = Files(directory / "files")
-        files.write_policy(*(f"p, admin, {name}, {action}" for name in ("*", "t") for action in ACTIONS))
+        files.write_policy(*all_rules("admin", "t"))
         config = files.config(clustering_tls_ca=str(files.directory / "ca.pem"))
         super().__init__(directory, 3, config | NO_FAILOVER, machines=False)
         self[0].environment |= released.environment(released.RELEASES["0.7.0"])

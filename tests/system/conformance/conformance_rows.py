@@ -669,7 +669,8 @@ OPERATIONS = _area(
         "For seven combinations of `listen`, `host` and `port`, the test checks which address the server "
         "binds and which it advertises in the metadata.",
         "",
-        "If `host` is `0.0.0.0`, the original advertises that address to clients, and this server does not.",
+        "If `host` is `0.0.0.0`, the original advertises that address to clients, and this server does not."
+        " Without an address, this server listens on loopback, and the original on all interfaces.",
     ),
     ("TLS", "1.0", "A client that trusts the server's CA connects. A client without TLS cannot connect."),
     (
@@ -685,7 +686,7 @@ OPERATIONS = _area(
         "",
         "A denied call gets `PERMISSION_DENIED`, whereas the original sends `UNKNOWN` with the same text. "
         "`SetCursor` needs no permission for `__cursors`, because only servers publish there. "
-        "`CreateStream` also checks the NATS subject. With `tls.client.authz.groups.enabled`, using the "
+        "`CreateStream` also checks the NATS subject. Using the "
         "cursors of a group needs the permission `JoinConsumerGroup` for that group. `PublishAsync` ends "
         "with `UNAUTHENTICATED` when its [token](../operations/security.md#tokens) has expired.",
     ),

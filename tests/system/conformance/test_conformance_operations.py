@@ -192,7 +192,7 @@ def _flags_that_cannot_be(command_line):
         ({"listen": "127.0.0.1:0", "host": "example.org", "port": 6060}, "127.0.0.1", "example.org", 6060),
         ({"listen": "127.0.0.1:0", "host": "example.org", "port": 0}, "127.0.0.1", "example.org", 0),
         ({"host": "127.0.0.1", "port": 0}, "127.0.0.1", "127.0.0.1", 0),
-        ({"port": 0}, "0.0.0.0", "127.0.0.1", 0),
+        ({"port": 0}, "127.0.0.1", "127.0.0.1", 0),
     ],
 )
 def test_bind_and_advertised_address(command_line, tmp_path, config, bound, host, port):
@@ -293,6 +293,7 @@ def test_acls(start, tmp_path):
     # A client for each action, who may do that and nothing else; and one who may do everything.
     rules = [f"p, {action}, {resource(action)}, {action}" for action in ACTIONS]
     rules += [f"p, admin, {resource(action)}, {action}" for action in ACTIONS]
+    rules += [f"p, {client}, s1, RecordSubject" for client in ("admin", "CreateStream")]
     rules += [f"p, {client}, __cursors, Publish" for client in ("admin", "SetCursor")]
     files.write_policy(*rules)
     server, _ = start(files.config() | {"cursors.stream.partitions": 1})
@@ -334,13 +335,13 @@ def test_acls(start, tmp_path):
 
 def test_acl_reload(start, tmp_path):
     files = Files(tmp_path / "files")
-    files.write_policy("p, joe, s1, CreateStream")
+    files.write_policy("p, joe, s1, CreateStream", "p, joe, s1, RecordSubject")
     server, _ = start(files.config())
     joe = Api(server, files.credentials("joe"))
     create(joe, "s1")
     with refused(DENIED, PHRASE):
         publish(joe, "s1")
-    files.write_policy("p, joe, s1, CreateStream", "p, joe, s1, Publish")
+    files.write_policy("p, joe, s1, CreateStream", "p, joe, s1, RecordSubject", "p, joe, s1, Publish")
     with refused(DENIED):
         publish(joe, "s1")
     os.kill(server.pid, signal.SIGHUP)

@@ -35,6 +35,7 @@ def test_the_servers_accept_their_configuration(file, servers):
     for name, service in found.items():
         config = load(None, {}, image_environment() | service["environment"])
         assert config.warnings == ()
+        assert config.bind_address[0] in ("", "::")
         assert f"127.0.0.1:{config.bind_address[1]}:{config.bind_address[1]}" in service["ports"]
         assert config.clustering.server_id in {None, name}
         (volume,) = service["volumes"]
@@ -72,6 +73,13 @@ def test_the_defaults_of_the_image_apply_to_keys_without_a_value(load_in_image, 
     (tmp_path / "image" / "metadata").mkdir(parents=True)
     config = load_in_image(text)
     assert (config.data_dir, config.http.listen.port, config.warnings) == (tmp_path / "image", 9300, ())
+
+
+def test_the_image_listens_on_all_interfaces_unless_an_address_is_set(load_in_image):
+    assert load_in_image("port: 5050").bind_address == ("::", 5050)
+    assert load_in_image("port: 5050").client_host is None
+    for text in ("listen: 127.0.0.1:9292", "host: 127.0.0.1"):
+        assert load_in_image(text).bind_address == ("127.0.0.1", 9292)
 
 
 def test_the_file_overrides_the_image_and_a_variable_overrides_the_file(load_in_image):

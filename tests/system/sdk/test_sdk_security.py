@@ -18,7 +18,7 @@ from waiting import until
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import token_file
 
-ACTIONS = "CreateStream", "FetchMetadata", "FetchPartitionMetadata", "Publish", "Subscribe"
+ACTIONS = "CreateStream", "RecordSubject", "FetchMetadata", "FetchPartitionMetadata", "Publish", "Subscribe"
 CURSOR_ACTIONS = "FetchCursor", "SetCursor"
 
 

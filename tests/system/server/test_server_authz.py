@@ -21,6 +21,7 @@ ADMIN = [
         for stream in ("s1", "s2", "s3", "__cursors")
         for action in [
             "CreateStream",
+            "RecordSubject",
             "DeleteStream",
             "PauseStream",
             "SetStreamReadonly",
@@ -61,7 +62,6 @@ REQUESTS = {
 }
 # What a servicer has not overridden is answered with UNIMPLEMENTED, to everybody.
 SERVED = [name for name in REQUESTS if not getattr(ApiServicer, name).__module__.endswith("_grpc")]
-GROUPS = [name for name in SERVED if "Group" in name]
 UNARY = [name for name in SERVED if METHODS[name][0] == "unary_unary"]
 
 
@@ -74,8 +74,8 @@ def _files(tmp_path_factory):
 
 @pytest.fixture(scope="module", name="server")
 def _server(files):
-    """One server for the module. It also checks groups and logs allowed calls."""
-    more = {"tls.client.authz.groups.enabled": True, "tls.client.authz.audit.allowed": "info"}
+    """One server for the module. It also logs allowed calls."""
+    more = {"tls.client.authz.audit.allowed": "info"}
     with Server(files.directory / "server", files.config() | more) as running:
         yield running
 
@@ -130,7 +130,7 @@ def test_action_is_denied_until_granted(files, server, admin, method):
     assert status is grpc.StatusCode.PERMISSION_DENIED
     resource = "*" if method == "FetchMetadata" else "s1"
     assert text == f"{PHRASE} {method} on resource {resource!r}"
-    set_policy(files, server, *ADMIN, f"p, joe, {resource}, {method}")
+    set_policy(files, server, *ADMIN, f"p, joe, {resource}, {method}", "p, joe, s1, RecordSubject")
     assert code(joe, method)[0] is not grpc.StatusCode.PERMISSION_DENIED
     if method == "DeleteStream":
         create(admin, "s1")
@@ -221,9 +221,9 @@ def test_subscription_ends_when_its_right_is_revoked(files, server, admin):
 def test_worker_ends_when_its_right_is_revoked(files, tmp_path):
     rights = ("p, joe, s1, Subscribe", "p, joe, s1, SetCursor", "p, joe, g, JoinConsumerGroup")
     files.write_policy(*ADMIN, *rights)
-    config = {"cursors.stream.partitions": 1, "tls.client.authz.groups.enabled": True}
+    config = {"cursors.stream.partitions": 1}
     with Server(tmp_path / "queues", files.config() | config) as server:
-        create(files.api(server, "admin"), "s1", "s1.in")
+        create(files.api(server, "admin"), "s1")
         joe = files.api(server, "joe")
         with refused(grpc.StatusCode.PERMISSION_DENIED, "JoinConsumerGroup on resource 'other'"):
             Worker(joe, "s1", group="other")
@@ -273,20 +273,6 @@ def test_policy_that_a_spreadsheet_has_saved_is_used(files, server, admin):
     files.put("policy.csv", f"\ufeff# rules;;;;\r\n{rules};;;;\r\n".encode("utf-16-le"))
     reload(server)
     assert code(files.api(server, "joe"), "Publish")[0] is grpc.StatusCode.OK
-
-
-def test_start_accepts_rules_that_never_apply_and_warns(tmp_path):
-    """Released versions accept such policies, and there is no earlier one to keep."""
-    files = Files(tmp_path / "files")
-    rules = "p, admin, *, Status", "p, joe, s1, publish"
-    files.write_policy(*rules)
-    with Server(tmp_path / "server", files.config()) as server:
-        server.wait_log("policy.csv line 2 can never apply: there is no action 'publish'")
-        (broker,) = files.status(server, "admin").brokers
-        assert "there is no action 'publish'" in broker.notices[0] and not broker.problems
-        reload(server)
-        files.write_policy(*rules, "p, joe, s1, Subscribe")
-        reload(server, "the policy stays as it was: ")
 
 
 def test_model_is_reloaded(files, server, admin):
@@ -352,23 +338,20 @@ def test_many_denials_are_counted_in_few_log_lines(files, server, admin):
     assert code(files.api(server, "admin"), "FetchMetadata")[0] is grpc.StatusCode.OK
 
 
-def test_consumer_groups_are_allowed_by_default(tmp_path):
+@pytest.mark.parametrize(
+    ("rule", "complaint"),
+    [
+        ("p, joe, s1", "policy.csv line 1: a rule has 3 fields (sub, obj, act), this one 2"),
+        ("p, joe, s1, publish", "policy.csv line 1 can never apply: there is no action 'publish'"),
+    ],
+)
+def test_invalid_policy_file_stops_the_start(tmp_path, rule, complaint):
     files = Files(tmp_path / "files")
-    files.write_policy("p, admin, *, FetchMetadata")
-    with Server(tmp_path / "server", files.config()) as server:
-        joe = files.api(server, "joe")
-        for method in GROUPS:
-            assert code(joe, method)[0] is not grpc.StatusCode.PERMISSION_DENIED
-        assert code(joe, "FetchMetadata")[0] is grpc.StatusCode.PERMISSION_DENIED
-
-
-def test_invalid_policy_file_stops_the_start(tmp_path):
-    files = Files(tmp_path / "files")
-    files.write_policy("p, joe, s1")
+    files.write_policy(rule)
     server = Server(tmp_path / "server", files.config())
     try:
         server.spawn()
         assert server.wait_end() == 1
-        server.wait_log("policy.csv line 1: a rule has 3 fields (sub, obj, act), this one 2")
+        server.wait_log(complaint)
     finally:
         server.close()

@@ -191,7 +191,7 @@ def test_paused_partition_resumes_and_gets_its_direct_path_again(api, nats):
 
 def test_clients_with_tls_and_authorization_take_the_direct_path(tmp_path):
     files = Files(tmp_path / "files")
-    files.write_policy(*(f"p, ann, s, {action}" for action in ("CreateStream", "Publish")))
+    files.write_policy(*(f"p, ann, s, {action}" for action in ("CreateStream", "RecordSubject", "Publish")))
     with Server(tmp_path / "server", files.config()) as server, NatsClient(server.nats_url) as nats:
         api = server.api(files.credentials("ann"))
         publish_directly(api, nats.subscribe("s"), create(api, "s"))

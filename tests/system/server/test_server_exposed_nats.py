@@ -1,4 +1,4 @@
-"""A server warns if other machines can publish to its embedded NATS server.
+"""A server warns if its embedded NATS server is configured so that other machines can publish there.
 
 It runs in a network of its own, which nobody can reach. An address beside the loopback's makes it look open.
 """
@@ -45,9 +45,10 @@ def _networks():
     [
         ("host: 0.0.0.0", True),
         ("host: 127.0.0.1", False),
+        ("", False),
         ("host: 0.0.0.0\nauthorization: { user: u, password: p }", False),
     ],
-    ids=["open", "loopback", "login"],
+    ids=["open", "loopback", "default", "login"],
 )
 def test_embedded_nats_open_to_other_machines_causes_a_warning(tmp_path, nats, warned):
     file = tmp_path / "exposed.conf"
@@ -61,3 +62,4 @@ def test_embedded_nats_open_to_other_machines_causes_a_warning(tmp_path, nats, w
         assert server.stop() == 0
         server.wait_log("stopped")
         assert (WARNING in server.log) == warned
+        assert f"listens on nats://{'0.0.0.0' if '0.0.0.0' in nats else '127.0.0.1'}:" in server.log

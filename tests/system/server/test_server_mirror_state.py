@@ -249,6 +249,7 @@ def test_login_without_rights_on_dead_letters_can_catch_up_and_gets_a_warning(tm
     actions = ("CreateStream", "RecordSubject", "Publish", "Subscribe", "SetCursor")
     files.write_policy(
         *(f"p, app, jobs, {action}" for action in actions),
+        f"p, app, {GROUP}, JoinConsumerGroup",
         *(f"p, app, *, {action}" for action in ("FetchMetadata", "DescribeQueues", "ExportStream")),
     )
     (tmp_path / "token").write_text(token := files.add_token("app"))

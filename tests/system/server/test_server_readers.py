@@ -159,6 +159,7 @@ def test_client_gets_what_its_rights_allow(tmp_path):
     rights = (
         "FetchPartitionMetadata",
         "CreateStream",
+        "RecordSubject",
         "SetCursor",
         "Subscribe",
         "DescribeReaders",

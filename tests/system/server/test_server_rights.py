@@ -54,7 +54,6 @@ def _files(tmp_path_factory):
 @pytest.fixture(scope="module", name="server")
 def _server(files):
     config = {"cursors.stream.partitions": 1, "activity.stream.enabled": True}
-    config["tls.client.authz.groups.enabled"] = True
     with Server(files.directory / "server", files.config() | config) as running:
         yield running
 

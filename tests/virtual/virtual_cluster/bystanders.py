@@ -66,6 +66,7 @@ class Tokens:
             f"tls.client.authz.{name}": directory / name for name in ("model", "policy", "tokens")
         }
         self.settings["tls.client.authz.enabled"] = True
+        self.settings["clustering.secret"] = "a secret that only these servers share"
 
     def renewed(self) -> str:
         fresh = (token for entry, token in self._expiring if entry.expires > time.time() + TOKEN_SECONDS / 2)

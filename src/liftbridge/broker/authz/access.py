@@ -28,8 +28,6 @@ from liftbridge.util.containment import retrying
 from liftbridge.util.file_watch import FileChangeWatcher
 from liftbridge.util.prometheus import MetricFamilies
 
-MAX_NOTICES = 20
-
 logger = logging.getLogger("liftbridge")
 
 UseTls = Callable[[ssl.SSLContext], None]
@@ -145,13 +143,6 @@ class AccessControlService(BaseServerService):
         for what, reason in refused.items():
             yield ServerProblem(f"{what}_refused", f"the new {what} cannot be used: {reason}", until_then)
 
-    def notices(self) -> Iterable[str]:
-        """Yield a warning for each line of the policy that can never apply, up to MAX_NOTICES."""
-        idle = [] if self.authorizer is None else self.authorizer.idle_rules
-        yield from idle[:MAX_NOTICES]
-        if len(idle) > MAX_NOTICES:
-            yield f"{len(idle) - MAX_NOTICES} more lines of the policy can never apply"
-
     def add_metrics(self, metrics: MetricFamilies) -> None:
         text = "When the first certificate of a file expires, seconds since 1970, by the key that names it."
         expiry = metrics.gauge("certificate_expiry_seconds", text)
@@ -176,7 +167,6 @@ def _authorizer(config: ServerConfig) -> RpcAuthorizer | None:
             tls.client_authz_model,
             tls.client_authz_policy,
             audit=AuditLog(allowed, tls.client_authz_audit_max_rate),
-            groups=tls.client_authz_groups_enabled,
             namespace=config.clustering.namespace,
             tokens=None if file is None else TokenAuthenticator(file),
         )

@@ -1,8 +1,8 @@
 """The audit log: which client was allowed or denied which action, and from which address.
 
-A denied call is logged as a warning, and an allowed one at the configured level. A call that is allowed only
-because the policy predates its action is also a warning. A client with many denied calls must neither fill
-the disk nor hide the denials of other clients, so the lines per second are limited, per client and in total.
+A denied call is logged as a warning, and an allowed one at the configured level. A client with many denied
+calls must neither fill the disk nor hide the denials of other clients, so the lines per second are limited,
+per client and in total.
 Suppressed lines are counted and summarized by client at the end of the second.
 
 Example: `denied: client 'joe', action Publish, resource 'orders', peer ipv4:10.0.0.1:51234`. Values that a
@@ -55,10 +55,6 @@ class AuditLog:
     def allowed(self, client: str, action: str, resource: str, peer: str) -> None:
         if self.logs_allowed:
             logger.log(self._allowed_level, "%s", _line("allowed", client, action, resource, peer))
-
-    def unchecked(self, client: str, action: str, resource: str, peer: str) -> None:
-        """Log a call that is allowed only because the policy has no rules for its action."""
-        self._write(client, _line("allowed without a rule", client, action, resource, peer))
 
     def denied(self, client: str, action: str, resource: str, peer: str, reason: str = "") -> None:
         """Log a denied call. `reason` is given if the cause is something other than the policy."""

@@ -8,8 +8,8 @@ A new policy applies immediately: to new calls, to the next message of an open `
 running subscriptions, which end with PERMISSION_DENIED if they are no longer allowed. The same holds for
 tokens that expire or are revoked.
 
-A reload is refused if the new policy is invalid, has rules that can never apply, or has no rules at all. At
-startup there is no earlier policy to keep, so the server accepts the last two cases and warns.
+A policy that is invalid, or has a line that can never apply, is refused at startup and on a reload. A reload
+is also refused if it would remove all rules, because the file is then probably being written.
 
 Invariants:
 - An unidentified client may only make health checks.
@@ -34,10 +34,8 @@ from liftbridge.broker.authz.audit import AuditLog
 from liftbridge.broker.authz.files import AuthzFileError
 from liftbridge.broker.authz.policy import AuthorizationPolicy, load_policy
 from liftbridge.broker.authz.rpcs import (
-    CREATE_STREAM,
     PUBLISH,
     PUBLISH_TO_SUBJECT,
-    RECORD_SUBJECT,
     RPCS,
     RequiredPermission,
 )
@@ -60,7 +58,7 @@ from liftbridge.protocol.token_file import NEVER, TokenFileError
 logger = logging.getLogger("liftbridge.authz")
 
 End = Callable[[Status], None]
-_MAX_WARNINGS = 20
+_MAX_LISTED_LINES = 5
 (_MAY_PUBLISH,) = RPCS[API_SERVICE + "Publish"].checks
 HEALTH = "/grpc.health.v1.Health/"
 # How often token expiry is checked, and thus how long a call may outlive its token.
@@ -78,7 +76,6 @@ class RpcAuthorizer:
     """The guard that allows or denies gRPC calls. Raises AuthzFileError if the model or policy is invalid.
 
     Args:
-        groups: whether the RPCs of consumer groups are checked.
         namespace: the cluster's namespace, whose subjects are reserved for the servers.
         tokens: the authenticator for tokens, or None if only certificates identify clients.
     """
@@ -89,13 +86,11 @@ class RpcAuthorizer:
         policy: Path,
         *,
         audit: AuditLog,
-        groups: bool,
         namespace: str = "",
         tokens: TokenAuthenticator | None = None,
     ) -> None:
         self._files = (model, policy)
         self.audit = audit
-        self._groups = groups
         self._namespace = namespace
         self._tokens = tokens
         self.changed: Callable[[], None] = lambda: None
@@ -104,54 +99,27 @@ class RpcAuthorizer:
         self._permitted_routes = WeakValueDictionary[tuple[str, str | None], PermittedRoutes]()
         self.refused: dict[str, str] = {}
         """Why the last reload of a file was refused, under the key `policy` or `tokens`."""
-        self._use(load_policy(model, policy))
-        for text in self.idle_rules[:_MAX_WARNINGS]:
-            logger.warning("%s", text)
-        if len(self.idle_rules) > _MAX_WARNINGS:
-            logger.warning(
-                "%d more lines of the policy can never apply", len(self.idle_rules) - _MAX_WARNINGS
-            )
-
-    @property
-    def idle_rules(self) -> Sequence[str]:
-        """A warning for each line of the current policy that can never match a request."""
-        return self._policy.idle
-
-    def _use(self, policy: AuthorizationPolicy) -> None:
-        self._policy = policy
-        self._subjects_checked = policy.mentions(RECORD_SUBJECT)
-        if not self._subjects_checked:
-            logger.warning(
-                "the policy %s has no rule with the action %s, so clients that may create a stream can "
-                "record and read every NATS subject: add such rules (docs/operations/security.md)",
-                self._files[1],
-                RECORD_SUBJECT,
-            )
+        self._policy = _load_usable(model, policy)
 
     async def reload(self) -> None:
         """Reload the policy and tokens. An unusable file is logged, and the old version stays in force."""
         await self._reload_tokens()
         model, policy = self._files
         try:
-            loaded = await trio.to_thread.run_sync(load_policy, model, policy)
+            loaded = await trio.to_thread.run_sync(_load_usable, model, policy)
             self._check_new(loaded)
         except AuthzFileError as error:
             self._refuse("policy", error)
             return
         self.refused.pop("policy", None)
-        self._use(loaded)
+        self._policy = loaded
         ended = self._apply()
         logger.info(
             "the policy %s is in force: %d rules; %d subscriptions ended", policy, loaded.rules, ended
         )
 
     def _check_new(self, loaded: AuthorizationPolicy) -> None:
-        """Raise AuthzFileError for a suspicious policy, which is accepted at startup but not on a reload."""
-        if loaded.content == self._policy.content:
-            return
-        if loaded.idle:
-            more = f" (and {len(loaded.idle) - 1} more lines)" if len(loaded.idle) > 1 else ""
-            raise AuthzFileError(f"{loaded.idle[0]}{more}; correct or remove it")
+        """Raise AuthzFileError for an empty policy, which is accepted at startup but not on a reload."""
         if not loaded.rules and self._policy.rules:
             raise AuthzFileError(
                 f"{self._files[1]} has no rules; if that is intended, restart the server to apply it"
@@ -260,10 +228,7 @@ class RpcAuthorizer:
         for check, resource in needs:
             if not client or not self._allows(client, check, resource):
                 self._deny(client, check.action, resource, peer)
-            if check.action == RECORD_SUBJECT and self._is_unchecked(client, resource):
-                self.audit.unchecked(client, check.action, resource, peer)
-            else:
-                self.audit.allowed(client, check.action, resource, peer)
+            self.audit.allowed(client, check.action, resource, peer)
         if method not in SUBSCRIBE_METHODS and not rpc.first_message:
             return None
         running = _AuthorizedCall(client, needs, context, end)
@@ -295,23 +260,11 @@ class RpcAuthorizer:
         self.audit.allowed(client, action, resource, context.peer)
 
     def _allows(self, client: str, check: RequiredPermission, resource: str) -> bool:
-        if check.groups and not self._groups:
-            return True
-        if check.action == RECORD_SUBJECT and not self._subjects_checked:
-            return True
         if check.action == PUBLISH and resource in RESERVED_NAMES:
             return False
         if check.action == PUBLISH_TO_SUBJECT and belongs_to_servers(resource, self._namespace):
             return False
         return self._policy.allows(client, resource, check.action)
-
-    def _is_unchecked(self, client: str, subject: str) -> bool:
-        """Return whether a client is allowed to have a stream record `subject` only by default.
-
-        That is the case if the policy never mentions the action RecordSubject, and it causes a warning. A
-        client that may create a stream named after the subject is exempt, since it could record it anyway.
-        """
-        return not self._subjects_checked and not self._policy.allows(client, subject, CREATE_STREAM)
 
     def _deny(self, client: str, action: str, resource: str, peer: str) -> NoReturn:
         self.audit.denied(client, action, resource, peer)
@@ -375,6 +328,17 @@ class _AuthorizedCall:
     needs: Sequence[tuple[RequiredPermission, str]]
     context: CallContext
     end: End
+
+
+def _load_usable(model: Path, policy: Path) -> AuthorizationPolicy:
+    """Load a policy. Raises AuthzFileError, also if a line can never apply."""
+    loaded = load_policy(model, policy)
+    if loaded.idle:
+        listed = "; ".join(loaded.idle[:_MAX_LISTED_LINES])
+        more = len(loaded.idle) - _MAX_LISTED_LINES
+        listed += f" (and {more} more lines)" if more > 0 else ""
+        raise AuthzFileError(f"{listed}; correct or remove {'them' if loaded.idle[1:] else 'it'}")
+    return loaded
 
 
 def _refused(action: str, resource: str) -> Any:

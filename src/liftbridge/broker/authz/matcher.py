@@ -5,7 +5,9 @@ request (`r.sub`) and of the rule (`p.sub`), and functions. Every part has a typ
 expression that could fail on a request is refused when the file is read. The expression becomes closures, and
 no text of the file is run as Python.
 
-Each subexpression is also compiled to a `Partial`, which is used to find rules that can never apply.
+Each subexpression is also compiled to a `Partial`, which is used to find rules that can never apply. A second
+`Partial` tells whether the rule itself can be the reason for a match. In `r.sub == "admin" || ...`, every
+rule matches the requests of `admin`, which says nothing about whether the rule is right.
 
 `CompiledPolicyMatcher.literal` lists the comparisons `r.x == p.y` that hold in every match. The policy uses
 them to index its rules instead of trying each one.
@@ -41,13 +43,18 @@ class CompiledPolicyMatcher:
 
     Attributes:
         matches: evaluates the expression for a request and a rule, given as tuples of fields.
-        might_match: evaluates it for a request with unknown fields.
+        might_apply: evaluates it for a request with unknown fields, and disregards the matches to which the
+            rule contributes nothing.
+        constants: the quoted strings in the expression.
+        open_roles: the role definitions whose roles can be taken from a request.
         literal: the (request field, rule field) pairs that must be equal for the expression to match.
         patterns: the rule fields that contain patterns, each with the function that uses it.
     """
 
     matches: Callable[[Fields, Fields], bool]
-    might_match: Partial
+    might_apply: Partial
+    constants: frozenset[str]
+    open_roles: frozenset[str]
     literal: tuple[tuple[int, int], ...]
     patterns: frozenset[tuple[Function, int]]
 
@@ -62,6 +69,26 @@ class _ExpressionNode:
     rule_field: int = -1
     literal: tuple[tuple[int, int], ...] = ()
     constant: str | None = None
+    # Like `partial`, but true only because of a field of the rule. None if the node uses no such field.
+    by_rule: Partial | None = None
+
+
+def _leaf(
+    value: Value,
+    evaluate: Partial,
+    source: str,
+    operands: Sequence[_ExpressionNode],
+    literal: tuple[tuple[int, int], ...] = (),
+) -> _ExpressionNode:
+    """Return a boolean node that depends on the rule if one of its operands does."""
+    by_rule = evaluate if any(operand.by_rule for operand in operands) else None
+    return _ExpressionNode(value, evaluate, False, source, literal=literal, by_rule=by_rule)
+
+
+def _by_rule(sides: Sequence[_ExpressionNode]) -> Partial | None:
+    """Return the evaluation of whether the rule makes one of the sides true."""
+    dependent = [side.by_rule for side in sides if side.by_rule]
+    return partial.either(dependent) if dependent else None
 
 
 def compile_matcher(
@@ -76,7 +103,12 @@ def compile_matcher(
     node = parser.whole()
     value = node.value
     return CompiledPolicyMatcher(
-        lambda r, p: value(r, p) is True, node.partial, node.literal, frozenset(parser.patterns)
+        lambda r, p: value(r, p) is True,
+        node.by_rule or node.partial,  # a model that ignores the rules still needs one line to be evaluated
+        frozenset(parser.constants),
+        frozenset(parser.open_roles & roles.keys()),
+        node.literal,
+        frozenset(parser.patterns),
     )
 
 
@@ -105,6 +137,8 @@ class _ExpressionParser:
         self._position = 0
         self._depth = 0
         self.patterns: set[tuple[Function, int]] = set()
+        self.constants: set[str] = set()
+        self.open_roles: set[str] = set()
 
     def whole(self) -> _ExpressionNode:
         node = self._truth(self._either(), "the expression")
@@ -156,7 +190,7 @@ class _ExpressionParser:
             return sides[0]
         values = [self._truth(side, "a side of ||").value for side in sides]
         partials = partial.either([side.partial for side in sides])
-        return _ExpressionNode(_joined(values, _or), partials, False, "||")
+        return _ExpressionNode(_joined(values, _or), partials, False, "||", by_rule=_by_rule(sides))
 
     def _both(self) -> _ExpressionNode:
         sides = [self._comparison()]
@@ -167,7 +201,11 @@ class _ExpressionParser:
         values = [self._truth(side, "a side of &&").value for side in sides]
         literal = tuple(pair for side in sides for pair in side.literal)
         partials = partial.both([side.partial for side in sides])
-        return _ExpressionNode(_joined(values, _and), partials, False, "&&", literal=literal)
+        by_rule: Partial | None = partials
+        if all(side.by_rule is not side.partial for side in sides):  # otherwise every match needs the rule
+            some_side = _by_rule(sides)
+            by_rule = partial.both([partials, some_side]) if some_side else None
+        return _ExpressionNode(_joined(values, _and), partials, False, "&&", literal=literal, by_rule=by_rule)
 
     def _comparison(self) -> _ExpressionNode:
         left = self._single()
@@ -179,15 +217,21 @@ class _ExpressionParser:
                 equal = _equal(left.value, right.value)
                 partials = partial.equal(left.partial, right.partial)
                 if operator == "!=":
-                    return _ExpressionNode(_not(equal), partial.negated(partials), False, operator)
-                return _ExpressionNode(equal, partials, False, operator, literal=_literal(left, right))
+                    return _leaf(_not(equal), partial.negated(partials), operator, (left, right))
+                return _leaf(equal, partials, operator, (left, right), _literal(left, right))
         if self._accept("in"):
             self._expect("(")
             members = self._arguments("in")
             value = self._text(left, "in").value
-            partials = partial.either([partial.equal(left.partial, member.partial) for member in members])
-            comparisons = [_equal(value, member.value) for member in members]
-            return _ExpressionNode(_joined(comparisons, _or), partials, False, "in")
+            sides = [
+                _leaf(
+                    _equal(value, each.value), partial.equal(left.partial, each.partial), "in", (left, each)
+                )
+                for each in members
+            ]
+            partials = partial.either([side.partial for side in sides])
+            any_equal = _joined([side.value for side in sides], _or)
+            return _ExpressionNode(any_equal, partials, False, "in", by_rule=_by_rule(sides))
         return left
 
     def _arguments(self, function: str) -> list[_ExpressionNode]:
@@ -205,12 +249,13 @@ class _ExpressionParser:
                 raise MatcherError("the expression is nested too deep")
             node = self._truth(self._single(), "the operand of !")
             self._depth -= 1
-            return _ExpressionNode(_not(node.value), partial.negated(node.partial), False, "!")
+            return _leaf(_not(node.value), partial.negated(node.partial), "!", (node,))
         if (kind, token) == ("op", "("):
             node = self._either()
             self._expect(")")
             return node
         if kind == "text":
+            self.constants.add(token[1:-1])
             constant = _constant(token[1:-1])
             return _ExpressionNode(constant, constant, True, token, constant=token[1:-1])
         if kind == "name":
@@ -231,7 +276,11 @@ class _ExpressionParser:
             )
         if owner == "p" and field in self._rule:
             index = self._rule[field]
-            return _ExpressionNode(lambda r, p: p[index], lambda r, p: p[index], True, name, rule_field=index)
+
+            def read(r: object, p: Fields) -> str:
+                return p[index]
+
+            return _ExpressionNode(read, read, True, name, rule_field=index, by_rule=read)
         raise MatcherError(f"{name} is not a field of the model's request (r.) or rule (p.)")
 
     def _call(self, name: str) -> _ExpressionNode:
@@ -245,9 +294,10 @@ class _ExpressionParser:
         if function in PATTERN_FUNCTIONS:
             self._check_pattern(name, function, arguments[1])
         first, second = arguments
-        regex = function in PATTERN_FUNCTIONS
-        partials = partial.called(function, first.partial, second.partial, regex=regex)
-        return _ExpressionNode(_called(function, first.value, second.value), partials, False, f"{name}(...)")
+        if second.request_field >= 0:
+            self.open_roles.add(name)
+        partials = partial.called(function, first.partial, second.partial, prefix=function is key_match)
+        return _leaf(_called(function, first.value, second.value), partials, f"{name}(...)", arguments)
 
     def _check_pattern(self, name: str, function: Function, pattern: _ExpressionNode) -> None:
         """Allow only patterns from the model or policy file. A client could supply a very slow regex."""

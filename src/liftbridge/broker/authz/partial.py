@@ -78,11 +78,11 @@ def both(values: Sequence[Partial]) -> Partial:
 
 
 def called(
-    function: Callable[[str, str], bool], first: Partial, second: Partial, *, regex: bool = False
+    function: Callable[[str, str], bool], first: Partial, second: Partial, *, prefix: bool = False
 ) -> Partial:
     """Build the partial evaluation of a call to a matching function, whose second argument is the pattern.
 
-    An empty pattern matches only the empty string, except with `regex`, where it may match any string.
+    With `prefix`, the function is `keyMatch`, whose pattern matches only itself unless it has a `*`.
     """
 
     def evaluate(
@@ -90,7 +90,12 @@ def called(
     ) -> str | bool | UnknownFieldPlaceholder:
         one = first(r, p)
         other = second(r, p)
-        if isinstance(one, UnknownFieldPlaceholder) and other == "" and not regex:
+        if (
+            isinstance(one, UnknownFieldPlaceholder)
+            and prefix
+            and isinstance(other, str)
+            and "*" not in other
+        ):
             return _same(one, other)
         if isinstance(one, UnknownFieldPlaceholder) or isinstance(other, UnknownFieldPlaceholder):
             return ANYTHING

@@ -15,7 +15,6 @@ import re
 import unicodedata
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from itertools import chain
 from pathlib import Path
 
 from liftbridge.broker.authz.files import (
@@ -78,12 +77,6 @@ class AuthorizationPolicy:
     def __init__(self, model: CasbinModel, rules: PolicyRules, name: str) -> None:
         self.rules = len(rules.rules)
         """The number of rules."""
-        self.content = (model, rules)
-        """The parsed files. Policies with equal content make the same decisions."""
-        self._texts = (
-            model.matcher,
-            *(name for links in rules.links.values() for _, *link in links for name in link),
-        )
         self._effect = model.effect
         self._eft = model.rule.index("eft") if "eft" in model.rule else -1
         roles = {
@@ -91,7 +84,7 @@ class AuthorizationPolicy:
             for kind, links in rules.links.items()
         }
         try:
-            self._matcher: CompiledPolicyMatcher = compile_matcher(
+            self.matcher: CompiledPolicyMatcher = compile_matcher(
                 model.matcher,
                 {field: index for index, field in enumerate(model.request)},
                 {field: index for index, field in enumerate(model.rule)},
@@ -102,11 +95,11 @@ class AuthorizationPolicy:
         self._check_patterns(rules, name)
         self.idle = tuple(
             f"{name} line {line} can never apply: {reason}"
-            for line, reason in idle_lines(model, rules, self._matcher)
+            for line, reason in idle_lines(model, rules, self.matcher)
         )
-        """A warning for each line of the policy file that can never match a request."""
-        self._literal_request = tuple(pair[0] for pair in self._matcher.literal)
-        literal_rule = tuple(pair[1] for pair in self._matcher.literal)
+        """A sentence for each line of the policy file that can never apply. The server refuses such lines."""
+        self._literal_request = tuple(pair[0] for pair in self.matcher.literal)
+        literal_rule = tuple(pair[1] for pair in self.matcher.literal)
         self._index: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
         for _, rule in _by_priority(model, rules, name):
             self._index.setdefault(tuple(rule[index] for index in literal_rule), []).append(rule)
@@ -118,15 +111,10 @@ class AuthorizationPolicy:
             return False
         return self._decide_cached((client, resource, action))
 
-    def mentions(self, action: str) -> bool:
-        """Return whether an action occurs in any rule, role or the matcher, even inside a pattern."""
-        rules = (field for group in self._index.values() for rule in group for field in rule)
-        return any(action in text for text in chain(self._texts, rules))
-
     def _decide(self, asked: tuple[str, str, str]) -> bool:
         request = tuple(unicodedata.normalize("NFC", field) for field in asked)
         allowed = False
-        matches = self._matcher.matches
+        matches = self.matcher.matches
         eft = self._eft
         effect = self._effect
         for rule in self._index.get(tuple(request[index] for index in self._literal_request), ()):
@@ -149,7 +137,7 @@ class AuthorizationPolicy:
         where = ""
         try:
             for line, rule in rules.rules:
-                for function, field in self._matcher.patterns:
+                for function, field in self.matcher.patterns:
                     where = f"{name} line {line}: {rule[field]!r}"
                     function("", rule[field])
         except re.error as error:

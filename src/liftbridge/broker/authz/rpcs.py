@@ -41,8 +41,7 @@ class RequiredPermission:
     The resource is the value of the request's `field`, or else the fixed `resource`.
 
     Attributes:
-        groups: whether it is checked only with `tls.client.authz.groups.enabled`. The original server does
-            not check the RPCs of consumer groups.
+        any_text: whether the resource can be any text, such as a group or a subject, and not only a stream.
         if_given: whether it is skipped when `field` is empty.
         max_items: if `field` is a list, how many different items the handler accepts. Each is checked.
         only_with: another field of the request. The check is skipped when that field is empty.
@@ -52,7 +51,7 @@ class RequiredPermission:
     action: str
     field: str = ""
     resource: str = ""
-    groups: bool = False
+    any_text: bool = False
     if_given: bool = False
     max_items: int = 0
     only_with: str = ""
@@ -111,20 +110,24 @@ The original server has no such action."""
 
 
 def _group(action: str, field: str = "groupId", *, if_given: bool = False) -> RequiredPermission:
-    return RequiredPermission(action, field=field, groups=True, if_given=if_given)
+    return RequiredPermission(action, field=field, any_text=True, if_given=if_given)
 
 
 # Every member has this permission, so the policies of members need no further rule for their cursors.
 _GROUP_OF_CURSOR = RequiredPermission(
-    "JoinConsumerGroup", field="cursorId", groups=True, if_given=True, prefixes=(GROUP_CURSORS, BEGUN_CURSORS)
+    "JoinConsumerGroup",
+    field="cursorId",
+    any_text=True,
+    if_given=True,
+    prefixes=(GROUP_CURSORS, BEGUN_CURSORS),
 )
 
 API_RPCS = {
     CREATE_STREAM: RpcAuthorizationRule(
         (
             RequiredPermission(CREATE_STREAM, field="name"),
-            RequiredPermission(RECORD_SUBJECT, field="subject", if_given=True),
-            RequiredPermission(RECORD_SUBJECT, field="moreSubjects", max_items=MAX_SUBJECTS),
+            RequiredPermission(RECORD_SUBJECT, field="subject", any_text=True, if_given=True),
+            RequiredPermission(RECORD_SUBJECT, field="moreSubjects", any_text=True, max_items=MAX_SUBJECTS),
         )
     ),
     "DeleteStream": RpcAuthorizationRule((RequiredPermission("DeleteStream", field="name"),)),
@@ -158,7 +161,7 @@ API_RPCS = {
     ),
     "FetchKey": RpcAuthorizationRule((RequiredPermission("Subscribe", field="stream"),)),
     PUBLISH_TO_SUBJECT: RpcAuthorizationRule(
-        (RequiredPermission(PUBLISH_TO_SUBJECT, field="subject"),), repeatable=False
+        (RequiredPermission(PUBLISH_TO_SUBJECT, field="subject", any_text=True),), repeatable=False
     ),
     "SetCursor": RpcAuthorizationRule((RequiredPermission("SetCursor", field="stream"), _GROUP_OF_CURSOR)),
     "FetchCursor": RpcAuthorizationRule(
@@ -230,21 +233,20 @@ CLUSTER_RPCS["PlanRestore"] = RpcAuthorizationRule(
 )
 CLUSTER_RPCS["RestoreState"] = RpcAuthorizationRule((RequiredPermission("RestoreMessages", resource="*"),))
 # Adding subjects to a stream needs the same permissions as creating a stream with those subjects.
-# CreateStream is checked too, because a policy that never mentions RecordSubject does not enforce it.
 CLUSTER_RPCS["EditStream"] = RpcAuthorizationRule(
     (
         RequiredPermission("EditStream", field="stream"),
         RequiredPermission(CREATE_STREAM, field="stream", only_with="add_subjects"),
-        RequiredPermission(RECORD_SUBJECT, field="add_subjects", max_items=MAX_SUBJECTS),
+        RequiredPermission(RECORD_SUBJECT, field="add_subjects", any_text=True, max_items=MAX_SUBJECTS),
     )
 )
 # A mirror reads its source cluster with the servers' credentials, which may allow more than the client's. The
 # client therefore needs a permission for that source.
 CLUSTER_RPCS["CreateMirror"] = RpcAuthorizationRule(
     (
-        RequiredPermission("CreateMirror", field="source"),
+        RequiredPermission("CreateMirror", field="source", any_text=True),
         RequiredPermission(CREATE_STREAM, field="stream"),
-        RequiredPermission(RECORD_SUBJECT, field="subject", if_given=True),
+        RequiredPermission(RECORD_SUBJECT, field="subject", any_text=True, if_given=True),
     )
 )
 

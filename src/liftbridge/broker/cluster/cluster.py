@@ -39,6 +39,8 @@ from liftbridge.broker.cluster.safeguards.namespace_conflicts import NamespaceCo
 from liftbridge.broker.cluster.safeguards.own_certificate import certificate_fault, check_tls_at_startup
 from liftbridge.broker.cluster.safeguards.revision_exchange import REVISION, DataDirRevisionBroadcaster
 from liftbridge.broker.cluster.startup import ClusterStartup
+from liftbridge.broker.config import ConfigError
+from liftbridge.broker.config.security_checks import ADD_SECRET
 from liftbridge.broker.config.shared_settings import differences, shared_settings
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.connections.service import ConnectionService
@@ -107,7 +109,7 @@ class ClusterMember:
         self._shared_settings = shared_settings(config)
         namespace = config.clustering.namespace
         self._discovery = ServerDiscovery(connection, namespace, self._announcement, secrets)
-        self._address_book = ServerAddressBook(data, self._discovery)
+        self._address_book = ServerAddressBook(data, self._discovery, is_confined=self._addresses.is_confined)
         self._former_members = FormerMemberGuard(
             data, self._discovery, lambda *where: self.peers.identity_at(*where)
         )
@@ -225,17 +227,13 @@ class ClusterMember:
     async def open(self) -> MetadataController:
         """Load the metadata of this server's cluster. A server without a cluster creates or joins one first.
 
-        Waits for a cluster without a time limit. Raises BootstrapError, ControllerStartError.
+        Waits for a cluster without a time limit. Raises BootstrapError, ConfigError, ControllerStartError.
         """
-        clustering = self._config.clustering
-        if not clustering.secret and not self._config.tls.enabled:
-            logger.warning(
-                "any server that reaches NATS and this port can join this cluster: set clustering.secret, "
-                "also for a single server"
-            )
         await self._former_members.refuse_if_dismissed()
         await self._duplicates.claim()
         self._controller = await self._startup.open_metadata()
+        if self._config.admits_no_servers and self._has_other_members():
+            raise ConfigError(f"this server belongs to a cluster of several, but {ADD_SECRET}")
         access = self._access
         if access.server_tls is not None and access.peer_tls is not None and self._has_other_members():
             check_tls_at_startup(self._config, self.certificate_fault(access.server_tls, access.peer_tls))
@@ -269,6 +267,7 @@ class ClusterMember:
         if not self._startup.is_new_member:
             await self._conflicts.refuse_second_cluster(self._startup.discovery_started_at)
             await self._former_members.check_start()
+            await self._startup.loopback.check_cluster(self._data.cluster_id)
 
     async def _start_consensus(self, nursery: trio.Nursery) -> None:
         await nursery.start(self.peers.run)
@@ -371,8 +370,10 @@ class ClusterMember:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.removal.refuse_when_removed)
             nursery.start_soon(self._conflicts.refuse_wrong_directory, self.controller.consensus)
+            nursery.start_soon(self._startup.loopback.watch_cluster, self._data.cluster_id)
             await self.heartbeats.wait_active()
             nursery.cancel_scope.cancel()
+        await self._startup.loopback.check_registered(self.controller.state)
         await self.removal.record_membership()
         with trio.move_on_after(PROMOTION_TIMEOUT):
             await self._wait_vote()

@@ -2,7 +2,8 @@
 
 An address has two sources: the latest announcement of a server through NATS, which is not verified, and its
 record in the metadata. Each server proves its identity when a connection opens, so a wrong address only costs
-time.
+time. A cluster without a secret has no such proof, so a server on loopback does not follow the announcement
+of an unregistered server to another machine.
 
 Tests: tests/system/clustering/test_cluster.py.
 """
@@ -17,12 +18,14 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import NodeId
+from liftbridge.protocol.credentials import is_loopback
 
 
 class ServerAddressBook:
     """The `AddressBook` of the connections to other servers. `state` is None until the metadata is loaded."""
 
-    def __init__(self, data: DataDirectory, discovery: ServerDiscovery) -> None:
+    def __init__(self, data: DataDirectory, discovery: ServerDiscovery, *, is_confined: bool = False) -> None:
+        self._is_confined = is_confined
         self.state: ClusterState | None = None
         self._data = data
         self._discovery = discovery
@@ -49,6 +52,8 @@ class ServerAddressBook:
         record = self._brokers.get(server_id)
         if record is not None:
             addresses += [_address(text) for text in record.addresses]
+        elif self._is_confined and self._brokers:
+            addresses = [address for address in addresses if is_loopback(address[0])]
         return tuple(dict.fromkeys(addresses))
 
     def described(self, server_id: str) -> str:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import math
 import time
+import uuid
 
 import trio
 
@@ -25,11 +26,14 @@ from liftbridge.broker.cluster.known_servers import ServerAddressBook
 from liftbridge.broker.cluster.members.rejoining import RejoinState
 from liftbridge.broker.cluster.safeguards.former_members import FormerMemberGuard
 from liftbridge.broker.cluster.safeguards.level_survey import LevelSurvey
+from liftbridge.broker.cluster.safeguards.loopback import LoopbackGuard, loopback_hint
 from liftbridge.broker.cluster.safeguards.metadata_replacement import replace_metadata
 from liftbridge.broker.cluster.safeguards.minimum_level import MinimumLevelGuard
 from liftbridge.broker.cluster.safeguards.old_copy import replace_old_copy
 from liftbridge.broker.cluster.seeding import SeedElectionRunner
+from liftbridge.broker.config import ConfigError
 from liftbridge.broker.config.partition_settings import stored_defaults
+from liftbridge.broker.config.security_checks import ADD_SECRET
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.metadata.controller import MetadataController
@@ -56,6 +60,7 @@ class ClusterStartup:
     Attributes:
         search: what the server is waiting for.
         minimum_level: keeps this server out of a cluster whose feature level is too low.
+        loopback: keeps this server out of a cluster whose other servers could not reach it.
         seeding: the election among the seeds, while this server takes part in it.
         is_new_member: whether this server has created or joined its cluster during this start.
         discovery_started_at: when the first discovery request was sent.
@@ -75,6 +80,7 @@ class ClusterStartup:
         self._config = services.config
         self._data = services.data
         self._connection = services[ConnectionService].publishes
+        self.loopback = LoopbackGuard(services[ConnectionService].addresses, discovery)
         self._discovery = discovery
         self._peers = peers
         self._address_book = address_book
@@ -91,12 +97,18 @@ class ClusterStartup:
         self.discovery_started_at = 0.0
 
     async def open_metadata(self) -> MetadataController:
-        """Load the metadata. Waits without a time limit. Raises BootstrapError, ControllerStartError."""
+        """Load the metadata. Waits without a time limit. Raises BootstrapError, ConfigError and
+        ControllerStartError."""
         await trio.to_thread.run_sync(finish_replacement, self._data)
         if MetadataJournal.exists(self._data.path / METADATA_DIRECTORY):
             await self._start_as_member()
         elif self._config.clustering.raft_bootstrap_seed:
             await self._start_as_seed()
+        elif self._config.admits_no_servers and not self._config.clustering.raft_bootstrap_peers:
+            raise ConfigError(
+                f"this server would join a cluster, but {ADD_SECRET}. To start a single server, pass "
+                "--raft-bootstrap-seed"
+            )
         else:
             await self._start_discovery()
             await self._create_or_join()
@@ -162,17 +174,28 @@ class ClusterStartup:
         decision = await find_cluster(
             self._data,
             self._discovery,
-            self._peers.cluster_or_failure,
+            self._cluster_of,
             self.search,
             seeding=self.seeding,
             peers=self._config.clustering.raft_bootstrap_peers,
         )
         if isinstance(decision, JoinClusterDecision):
             await self.minimum_level.check_cluster(decision.cluster_id, decision.servers)
+        else:
+            for peer in self._config.clustering.raft_bootstrap_peers:
+                if peer in self._discovery.announced:
+                    await self.loopback.check_announced(self._discovery.announced[peer])
         await trio.to_thread.run_sync(self._data.store_identity)
         await trio.to_thread.run_sync(create_initial_journal, self._data, decision)
         self._revisions.begin_anew()
         self.is_new_member = True
+
+    async def _cluster_of(self, server_id: str) -> uuid.UUID | str:
+        """Return the cluster of an announced server, or why it cannot be reached. Raises ConfigError."""
+        other = self._discovery.announced[server_id]
+        await self.loopback.check_announced(other)
+        found = await self._peers.cluster_or_failure(server_id)
+        return found + loopback_hint(other) if isinstance(found, str) else found
 
     async def _start_controller(self) -> MetadataController:
         clustering = self._config.clustering

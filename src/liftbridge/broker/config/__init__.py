@@ -3,6 +3,7 @@
 - `keys.py` declares every key, with its type, default and description.
 - `loading.py` combines the sources into a checked `ServerConfig`. `reference.py` lists the keys for the
   manual.
+- `security_checks.py` refuses security settings that would have no effect.
 - `values.py` parses values, after `written_values.py` has normalized them.
 - `sources.py` reads the YAML file, the environment and the command line.
 - `secret_files.py` reads secrets from files, and `image_defaults.py` adds the defaults of a container image.

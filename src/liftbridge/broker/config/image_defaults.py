@@ -1,7 +1,8 @@
 """Applies the defaults of a container image, which every other source overrides.
 
 An image can pass settings only in environment variables, and those override the configuration file. It
-therefore uses separate variables: `LIFTBRIDGE_DEFAULT_DATA_DIR` and `LIFTBRIDGE_DEFAULT_HTTP_LISTEN`.
+therefore uses separate variables: `LIFTBRIDGE_DEFAULT_DATA_DIR`, `LIFTBRIDGE_DEFAULT_HOST` and
+`LIFTBRIDGE_DEFAULT_HTTP_LISTEN`.
 
 Invariant: data in the image's directory is never abandoned without a warning. Images before 0.4.0 ignored
 `data.dir` in the configuration file. So if the configured directory is empty and the image's default
@@ -19,7 +20,7 @@ from liftbridge.broker.config import sources
 from liftbridge.broker.config.values import RawConfigValue
 
 DATA_DIR = "data.dir"
-KEYS = (DATA_DIR, "http.listen")
+KEYS = (DATA_DIR, "host", "http.listen")
 
 
 def apply_image_defaults(

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from liftbridge.broker.config import sources, values
-from liftbridge.broker.config.values import EVERYWHERE, INT32_MAX, ConfigValueParser, ListenAddress
+from liftbridge.broker.config.values import EVERYWHERE, INT32_MAX, LOOPBACK, ConfigValueParser, ListenAddress
 from liftbridge.broker.timeouts import MAX_SESSION_SECONDS, MIN_SESSION_SECONDS
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, MasterKeyring
 from liftbridge.log.options import MIN_COMPACT_MEMORY_BYTES
@@ -176,7 +176,8 @@ class ClusteringConfig:
     port: int = _option(values.integer(0, 65535), 0)
     """† The port that other servers connect to, if ports are mapped. 0 means the listening port."""
     secret: str | None = _option(values.secret(16), None, show=False)
-    """The secret with which the servers of a cluster authenticate each other, at least 16 characters."""
+    """The secret with which the servers of a cluster authenticate each other, at least 16 characters. A
+    server that has authorization and no secret admits no other server."""
     secret_file: Path | None = _option(values.file_path(), None)
     """† A file that contains `clustering.secret`."""
     tls_ca: Path | None = _option(values.file_path(), None)
@@ -239,18 +240,18 @@ class TlsConfig:
     client_auth_enabled: bool = _option(values.boolean(), False)
     """Require a client certificate. If `tls.client.authz.tokens` is set, a token is accepted instead."""
     client_auth_ca: Path | None = _option(values.file_path(), None)
-    """The CA of client certificates. Defaults to the system's CAs."""
+    """The CA of client certificates, which `tls.client.auth.enabled` requires."""
     client_authz_enabled: bool = _option(values.boolean(), False)
     """Authorize clients. Needs a model, a policy, and `tls.client.auth.enabled` or
-    `tls.client.authz.tokens`."""
+    `tls.client.authz.tokens`. If one of these files is set, this key has to be set too."""
     client_authz_model: Path | None = _option(values.file_path(), None)
     """The Casbin model file."""
     client_authz_policy: Path | None = _option(values.file_path(), None)
     """The Casbin policy file."""
     client_authz_tokens: Path | None = _option(values.file_path(), None)
     """† The file with the tokens of clients that have no certificate."""
-    client_authz_groups_enabled: bool = _option(values.boolean(), False)
-    """† Also authorize the calls of consumer groups."""
+    client_authz_groups_enabled: bool = _option(values.boolean(), True)
+    """† No effect: authorization always covers consumer groups, and `false` is refused."""
     client_authz_audit_allowed: str = _option(values.choice("debug", "info", any_case=True), "debug")
     """† The log level for allowed calls: `debug` or `info`."""
     client_authz_audit_max_rate: int = _option(values.integer(1, INT32_MAX), 100)
@@ -260,6 +261,11 @@ class TlsConfig:
     def enabled(self) -> bool:
         """Whether the gRPC API is served over TLS."""
         return self.key is not None and self.cert is not None
+
+    @property
+    def authenticates(self) -> bool:
+        """Whether clients of the gRPC API need a certificate or a token."""
+        return self.client_auth_enabled or self.client_authz_enabled
 
 
 @dataclass(frozen=True)
@@ -311,6 +317,9 @@ class NatsConfig:
     followers do not listen on NATS."""
     embedded: bool = _option(values.boolean(), False)
     """Run a NATS server as a child process."""
+    embedded_listen: ListenAddress | None = _option(values.listen_address(), None)
+    """† The address of an embedded NATS server without a configuration file, such as `:4222` for all
+    interfaces. The default is `127.0.0.1:4222`."""
     embedded_config: Path | None = _option(values.file_path(), None)
     """The embedded NATS server's configuration file, which replaces this server's defaults for it. Implies
     `nats.embedded` unless that is `false`."""
@@ -490,9 +499,11 @@ class ServerConfig:
     """
 
     listen: ListenAddress | None = _option(values.listen_address(), None)
-    """The address to listen on. `:9292` and `[::]:9292` mean all interfaces, `0.0.0.0:9292` IPv4 only."""
+    """The address to listen on. `:9292` and `[::]:9292` mean all interfaces, `0.0.0.0:9292` IPv4 only, and a
+    port alone means `127.0.0.1`. Without this key and `host`, the server listens on `127.0.0.1`."""
     host: str | None = _option(values.host_name(), None)
-    """The host that clients connect to. `0.0.0.0` and `::` are used for listening but never advertised."""
+    """The host that clients connect to, and to listen on unless `listen` is set. `0.0.0.0` and `::` are used
+    for listening but never advertised."""
     port: int = _option(values.integer(0, 65535), DEFAULT_PORT)
     """The port that clients connect to, and to listen on unless `listen` is set. 0 picks a free port."""
     external_addresses: tuple[tuple[str, tuple[str, int]], ...] = _option(values.server_addresses(), ())
@@ -530,13 +541,21 @@ class ServerConfig:
 
     @property
     def bind_address(self) -> tuple[str, int]:
-        """The (host, port) to listen on: `listen` if set, otherwise `host` and `port`.
+        """The (host, port) to listen on: `listen` if set, otherwise `host` or loopback, and `port`.
 
         An IPv6 host has no brackets. An empty host means all interfaces, with IPv4 and IPv6.
         """
         if self.listen is not None:
             return self.listen.host, self.listen.port
-        return self.host or "", self.port
+        return self.host or LOOPBACK, self.port
+
+    @property
+    def admits_no_servers(self) -> bool:
+        """Whether this server has to stay alone, because a server that joined would bypass authorization.
+
+        Certificates do not replace the secret, since the certificate of a client may name a host too.
+        """
+        return self.tls.client_authz_enabled and not self.clustering.secret
 
     @property
     def client_host(self) -> str | None:

@@ -41,7 +41,6 @@ def shared_settings(config: ServerConfig) -> dict[str, str]:
         "streams.encryption": config.streams.encryption,
         "tls.client.auth.enabled": config.tls.client_auth_enabled,
         "tls.client.authz.enabled": config.tls.client_authz_enabled,
-        "tls.client.authz.groups.enabled": config.tls.client_authz_groups_enabled,
         "tls.client.authz.tokens": "unset" if config.tls.client_authz_tokens is None else "set",
     }
     if config.transition.accept_plaintext or config.transition.accept_no_certificate:

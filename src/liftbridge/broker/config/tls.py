@@ -21,9 +21,8 @@ from liftbridge.util.reloading_tls import ReloadingSSLContext
 def server_ssl_context(tls: TlsConfig, *, accept_no_certificate: bool = False) -> ssl.SSLContext | None:
     """Return the context for the gRPC listener (ALPN h2), or None when TLS is off.
 
-    With client authentication, a client needs a certificate signed by `tls.client.auth.ca`, or by one of the
-    system's CAs if that key is unset. With tokens or `accept_no_certificate`, the certificate is optional
-    but must be valid.
+    With client authentication, a client needs a certificate signed by `tls.client.auth.ca`. With tokens or
+    `accept_no_certificate`, the certificate is optional but must be valid.
     """
     if tls.key is None or tls.cert is None:
         return None
@@ -35,10 +34,8 @@ def server_ssl_context(tls: TlsConfig, *, accept_no_certificate: bool = False) -
         # client could outlast its certificates forever. See also `accept_tls`.
         context.options |= ssl.OP_NO_TICKET
         context.num_tickets = 0
-        if tls.client_auth_ca is None:
-            context.load_default_certs(ssl.Purpose.CLIENT_AUTH)
-        else:
-            _load_authorities(partial(load_authorities, context), "tls.client.auth.ca", tls.client_auth_ca)
+        assert tls.client_auth_ca is not None, "the configuration is checked"
+        _load_authorities(partial(load_authorities, context), "tls.client.auth.ca", tls.client_auth_ca)
     return context
 
 

@@ -279,6 +279,7 @@ def choice(*words: str, any_case: bool = False) -> ConfigValueParser[str]:
 
 # The host values that mean "listen on all interfaces". `0.0.0.0` covers only IPv4 (`listening.py`).
 EVERYWHERE = ("", "0.0.0.0", "::")
+LOOPBACK = "127.0.0.1"
 _LISTEN = re.compile(r"(?:(\[[^\[\]]*\]|[^:\[\]]*):)?([0-9]{1,5})")
 # The original Liftbridge's documentation writes "all interfaces" with this prefix.
 _ZEROS = "0:0:0:0:"
@@ -294,18 +295,18 @@ class ListenAddress:
 
 
 def listen_address() -> ConfigValueParser[ListenAddress | None]:
-    """Return the parser for `host:port`, `[ipv6]:port`, `:port` and `port`."""
+    """Return the parser for `host:port`, `[ipv6]:port`, `:port` and `port`, which means loopback."""
 
     def parse(raw: Raw) -> ListenAddress | None:
         value = _single(raw)
         if not value:
             return None
         if value.startswith(_ZEROS):
-            value = value.removeprefix(_ZEROS)
+            value = ":" + value.removeprefix(_ZEROS).removeprefix(":")
         match = _LISTEN.fullmatch(value)
         if match is None or not value.isascii():
             raise ValueError
-        host = (match[1] or "").strip("[]")
+        host = LOOPBACK if match[1] is None else match[1].strip("[]")
         port = int(match[2])
         if port > 65535 or not _HOST.fullmatch(host):
             raise ValueError

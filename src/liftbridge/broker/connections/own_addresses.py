@@ -1,9 +1,10 @@
 """The addresses at which clients and other servers reach this one.
 
 The keys `host` and `port` set the address for clients, and `clustering.host` and `clustering.port` set one
-for servers only. A server also announces all addresses of its machine, and other servers use the first one
-that responds with the expected identity. Servers therefore need only a common NATS server to find each other,
-even if clients reach them at other ports, as with containers on one network.
+for servers only. A server that listens on all interfaces also announces all addresses of its machine, and
+other servers use the first one that responds with the expected identity. Such servers therefore need only a
+common NATS server to find each other, even if clients reach them at other ports, as with containers on one
+network.
 
 The listening address is always announced, with one exception: if it is a loopback address and
 `clustering.host` or `clustering.port` is set, other servers are expected to connect through a proxy.
@@ -27,6 +28,7 @@ from pathlib import Path
 from cryptography import x509
 
 from liftbridge.broker.config.values import EVERYWHERE
+from liftbridge.protocol.credentials import is_loopback
 
 Address = tuple[str, int]
 
@@ -57,6 +59,11 @@ class AdvertisedAddresses:
     external: tuple[tuple[str, Address], ...] = ()
 
     @property
+    def is_confined(self) -> bool:
+        """Whether only servers on this machine can connect."""
+        return all(is_loopback(host) for host, _ in self.servers)
+
+    @property
     def published(self) -> tuple[str, ...]:
         """All addresses as `host:port`, in the form that the metadata stores: the address for
         clients comes first."""
@@ -72,6 +79,7 @@ def find_own_addresses(
     outgoing: Collection[str] = (),
     certificate: Path | None = None,
     external: tuple[tuple[str, Address], ...] = (),
+    is_default: bool = False,
 ) -> AdvertisedAddresses:
     """Determine the addresses of this server. This may block on DNS.
 
@@ -83,6 +91,7 @@ def find_own_addresses(
         outgoing: the local addresses of the connections to NATS.
         certificate: the server's certificate file, or None without TLS.
         external: as in `AdvertisedAddresses`.
+        is_default: whether `bound` is the loopback address because none is configured.
     """
     port = bound[1]
     if bound[0] in EVERYWHERE:
@@ -91,13 +100,13 @@ def find_own_addresses(
         if bound[0] == "0.0.0.0":
             hosts = [host for host in hosts if ":" not in host]
         hosts = [*hosts[: MOST_ADDRESSES - 1], _LOCALHOST]
-        if certificate is not None:
-            names = certificate_names(certificate)
-            hosts.sort(key=lambda host: host not in names)
     elif client is not None and _is_loopback(bound[0]) and (cluster_host is not None or cluster_port):
         hosts = []
     else:
-        hosts = [bound[0]]
+        hosts = [bound[0], _LOCALHOST] if is_default else [bound[0]]
+    if certificate is not None:
+        names = certificate_names(certificate)
+        hosts.sort(key=lambda host: host not in names)
     addresses = [(host, port) for host in hosts]
     first = [] if client is None else [client]
     if cluster_host is not None:
@@ -107,7 +116,7 @@ def find_own_addresses(
     return AdvertisedAddresses(
         client or addresses[0],
         tuple(dict.fromkeys((*first, *addresses))),
-        dialled=client is None and bound[0] in EVERYWHERE,
+        dialled=client is None and (is_default or bound[0] in EVERYWHERE),
         external=external,
     )
 
@@ -143,6 +152,19 @@ def host_names() -> Iterator[str]:
             continue
         if any(not _is_loopback(str(address[0])) for *_, address in resolved):
             yield name
+
+
+def is_foreign_host(host: str) -> bool:
+    """Return whether a host has addresses, and this machine has none of them. This may block on DNS."""
+    try:
+        resolved = socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM)
+    except (OSError, UnicodeError):
+        return False
+    for family, kind, _, _, address in resolved:
+        with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+            probe.bind(address)
+            return False
+    return True
 
 
 def certificate_names(path: Path) -> frozenset[str]:

@@ -21,21 +21,20 @@ from liftbridge.util.addresses import address_text
 logger = logging.getLogger("liftbridge")
 
 
-async def listen(config: ServerConfig) -> tuple[list[trio.SocketListener], str]:
-    """Open the listening sockets, and return them with the host they are bound to. Raises
-    ServerStartError."""
+async def listen(config: ServerConfig) -> list[trio.SocketListener]:
+    """Open the listening sockets, and log their addresses. Raises ServerStartError."""
     host, port = config.bind_address
     try:
-        try:
-            return await open_listeners(host, port), host
-        except OSError as error:
-            if config.listen is not None or not _is_foreign(error):
-                raise
-            logger.info("host %s is not an address of this machine; listening on all interfaces", host)
-            host = ""
-            return await open_listeners(host, port), host
+        listeners = await open_listeners(host, port)
     except OSError as error:
-        raise cannot_listen(error, host, port, "--port or the key listen") from error
+        setting = "the key listen" if _is_foreign(error) else "--port or the key listen"
+        raise cannot_listen(error, host, port, setting) from error
+    bound = " and ".join(address_text(each.socket.getsockname()[:2]) for each in listeners)
+    if config.listen is None and config.host is None:
+        logger.info("listening on %s, for this machine only; the key listen sets another address", bound)
+    else:
+        logger.info("listening on %s", bound)
+    return listeners
 
 
 def cannot_listen(error: OSError, host: str, port: int, setting: str) -> ServerStartError:
@@ -56,7 +55,7 @@ def bind_advice(error: OSError, setting: str) -> str:
             f"with {setting}"
         )
     if _is_foreign(error):
-        return f"name an address that this machine has, or only a port to use all addresses, with {setting}"
+        return f"name an address that this machine has, or `:PORT` to use all addresses, with {setting}"
     return f"choose another address with {setting}"
 
 

@@ -13,6 +13,7 @@ Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_se
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -21,7 +22,7 @@ from functools import partial
 import trio
 
 from liftbridge.broker.authz.access import AccessControlService
-from liftbridge.broker.config import SECRET_VARIABLES, NatsConfig
+from liftbridge.broker.config import SECRET_VARIABLES, ConfigError, NatsConfig
 from liftbridge.broker.config.tls import nats_ssl_context
 from liftbridge.broker.connections.gaps import DeliveryGapTracker
 from liftbridge.broker.connections.own_addresses import AdvertisedAddresses, find_own_addresses
@@ -39,6 +40,7 @@ from liftbridge.net.nats.embedded import EmbeddedNats
 from liftbridge.net.nats.transport import NatsCredentials, without_secrets
 from liftbridge.net.poller import allow_spinning
 from liftbridge.net.rpc import HealthServicer, RpcServer
+from liftbridge.protocol.credentials import is_loopback
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -53,16 +55,26 @@ logger = logging.getLogger("liftbridge")
 class EmbeddedNatsService(BaseServerService):
     """The service that runs the embedded NATS server, if it is enabled.
 
-    `host` and `port` are passed to `EmbeddedNats` unless there is a NATS configuration file.
+    `host` and `port` are passed to `EmbeddedNats` unless the configuration has an address or a NATS file.
+
+    Whoever can use NATS can read and write streams. If gRPC requires a login and none is configured for NATS,
+    the embedded server therefore gets a random token, which only this server knows.
 
     Attributes:
+        config: the settings with which to connect to NATS.
         urls: the NATS servers to connect to.
-        is_exposed: whether other machines can reach the embedded NATS server.
+        is_used: whether these are the embedded server.
     """
 
     def __init__(self, services: ServiceRegistry, host: str | None, port: int | None) -> None:
         self._data_dir = services.data.path
-        self._nats = nats = services.config.nats
+        nats = services.config.nats
+        self.is_used = nats.embedded and nats.servers == NatsConfig().servers
+        has_login = nats.embedded_config or nats.user or nats.token or nats.credentials
+        self._is_private = self.is_used and services.config.tls.authenticates and not has_login
+        self.config = nats = replace(nats, token=secrets.token_urlsafe()) if self._is_private else nats
+        if nats.embedded_listen is not None:
+            host, port = nats.embedded_listen.host, nats.embedded_listen.port
         self._server = EmbeddedNats(
             config_file=nats.embedded_config,
             host=None if nats.embedded_config else host,
@@ -76,18 +88,42 @@ class EmbeddedNatsService(BaseServerService):
             withheld=SECRET_VARIABLES,
         )
         self.urls = list(nats.servers)
-        self.is_exposed = False
+
+    @property
+    def is_exposed(self) -> bool:
+        """Whether this server uses the embedded NATS server, and other machines can reach that."""
+        host = self._server.listeners.host
+        return self.is_used and host is not None and not is_loopback(host)
+
+    def check_login(self, *, is_required: bool) -> None:
+        """Raise ConfigError if a login is configured, but NATS has said that it requires none."""
+        nats = self.config
+        keys = {"nats.user": nats.user, "nats.token": nats.token, "nats.credentials": nats.credentials}
+        given = next((key for key, value in keys.items() if value), None)
+        if given and self.is_used and not is_required and not self._server.listeners.admits_guests:
+            remedy = (
+                "set `authorization` in its file (nats.embedded.config)"
+                if nats.embedded_config
+                else "give it a file with the operator of these credentials (nats.embedded.config)"
+            )
+            raise ConfigError(
+                f"{given} would protect nothing, because the embedded NATS server asks for no login; "
+                f"{remedy}, or remove {given}"
+            )
 
     async def start(self) -> None:
-        if self._nats.embedded:
+        if self.config.embedded:
             # NATS reports its port in a file, and only a running server can free a full disk.
             with suppress(OSError):  # NATS may need less, and otherwise its start fails
                 await trio.to_thread.run_sync(make_room, self._data_dir)
             url = await self.tasks.start(self._server.run)
-            logger.info("the embedded NATS server listens on %s", url)
-            if self._nats.servers == NatsConfig().servers:
+            logger.info("the embedded NATS server listens on %s", self._server.bound_url)
+            for block, host in self._server.listeners.blocks.items():
+                logger.info("the `%s` port of the embedded NATS server is bound to %s", block, host)
+            if self._is_private:
+                logger.info("the embedded NATS server admits only this server; nats.user lets programs in")
+            if self.is_used:
                 self.urls = [url]
-                self.is_exposed = self._server.is_exposed
 
 
 class ConnectionService(BaseServerService):
@@ -108,13 +144,12 @@ class ConnectionService(BaseServerService):
     def __init__(self, services: ServiceRegistry) -> None:
         self._config = config = services.config
         self._access = services[AccessControlService]
-        nats = services[EmbeddedNatsService]
-        self._is_exposed = nats.is_exposed
+        self._nats = nats = services[EmbeddedNatsService]
         connect = partial(
             NatsConnection,
             nats.urls,
             name=f"LIFT.{config.clustering.namespace}.{services.data.server_id}",
-            credentials=_credentials(config.nats, nats.urls),
+            credentials=_credentials(nats.config, nats.urls),
             read_cycle=services.read_cycle,
         )
         self.streams = connect(purpose="streams")
@@ -142,7 +177,7 @@ class ConnectionService(BaseServerService):
         )
 
     async def start(self) -> None:
-        """Accept connections on the port, and connect to NATS. Raises ServerStartError."""
+        """Accept connections on the port, and connect to NATS. Raises ServerStartError, ConfigError."""
         for warning in transition_warnings(self._config):
             logger.warning("%s", warning)
         if self._config.busy_polling:
@@ -153,50 +188,38 @@ class ConnectionService(BaseServerService):
         self.tasks.start_soon(retrying, "nats", self.publishes.payload_limit.run)
         for paced, other in ((self.acks, self.publishes), (self.publishes, self.acks)):
             self.tasks.start_soon(retrying, "nats", partial(paced.pacer.run, other.responds))
-        listeners, host = await listen(self._config)
+        listeners = await listen(self._config)
         self.bound = listeners[0].socket.getsockname()[:2]
         await self.tasks.start(self.rpc.serve, listeners)
         for connection in self._to_nats:
             await connection.wait_connected()
-        self._warn_without_login()
-        self.addresses = await self._find_addresses(host)
+        if self.publishes.connected:
+            self._nats.check_login(is_required=self.publishes.wants_login)
+        self.addresses = await self._find_addresses()
 
-    async def _find_addresses(self, host: str) -> AdvertisedAddresses:
-        """Find out how others reach this server, which listens on `host`."""
+    async def _find_addresses(self) -> AdvertisedAddresses:
+        """Find out how others reach this server."""
         config = self._config
         port = self.bound[1]
         return await trio.to_thread.run_sync(
             partial(
                 find_own_addresses,
-                bound=(host, port),
+                bound=(config.bind_address[0], port),
                 client=None if config.client_host is None else config.advertised_address(port),
                 cluster_host=config.clustering.host,
                 cluster_port=config.clustering.port,
                 outgoing=[connection.local_host for connection in self._to_nats],
                 certificate=config.tls.cert if config.tls.enabled else None,
                 external=config.external_addresses,
+                is_default=config.listen is None and config.host is None,
             )
         )
-
-    def _warn_without_login(self) -> None:
-        """Warn if NATS credentials are configured but the embedded NATS server requires no authentication."""
-        nats = self._config.nats
-        if nats.embedded and not self.publishes.wants_login and (nats.user or nats.token or nats.credentials):
-            given = "nats.user" if nats.user else "nats.token" if nats.token else "nats.credentials"
-            logger.warning(
-                "%s protects nothing: the embedded NATS server asks for no login, so anybody may "
-                "publish there; %s",
-                given,
-                "set `authorization` in its file (nats.embedded.config)"
-                if nats.embedded_config
-                else "give it a file with the operator of these credentials (nats.embedded.config)",
-            )
 
     async def warn_if_open(self) -> None:
         """Warn if anonymous NATS clients can bypass authorization or publish to an exposed
         embedded NATS server."""
         authorizes = self._config.tls.client_authz_enabled
-        if not (authorizes or self._is_exposed) or not await self.publishes.is_open_to_anybody(
+        if not (authorizes or self._nats.is_exposed) or not await self.publishes.is_open_to_anybody(
             f"{self._config.clustering.namespace}.ack.check"
         ):
             return
@@ -208,8 +231,8 @@ class ConnectionService(BaseServerService):
         else:
             logger.warning(
                 "other machines can reach the embedded NATS server, and anybody may publish there: to "
-                "streams, and to forge cursors and events. Give it a file (nats.embedded.config) with "
-                "`host: 127.0.0.1`, or with the users that `liftbridge nats-permissions` prints"
+                "streams, and to forge cursors and events. Set nats.user, or give it a file "
+                "(nats.embedded.config) with the users that `liftbridge nats-permissions` prints"
             )
 
     # -- health and metrics

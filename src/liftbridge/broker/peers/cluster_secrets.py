@@ -4,7 +4,10 @@ A message carries an HMAC in its field `proof`, which is empty without a secret.
 secret, a server cannot know which one a receiver has, so it proves both: the old one in `proof`, which is all
 that releases before 0.9.0 read, and the new one in `new_proof`.
 
-Invariant: a server without an old secret accepts only a proof of its current one.
+Invariants:
+- A server without an old secret accepts only a proof of its current one.
+- A server with authorization and without a secret accepts no other server. It uses a random secret, so that
+  every check between servers fails without a case of its own.
 
 Tests: tests/broker/peers/test_peers_transition.py.
 """
@@ -13,6 +16,7 @@ from __future__ import annotations
 
 import copy
 import hmac
+import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
@@ -35,13 +39,17 @@ class ClusterSecrets:
     Attributes:
         current: `clustering.secret`.
         old: the secret that is still accepted during a transition, or None.
+        is_private: whether `current` is random, and no other server can have it.
     """
 
     current: bytes = field(default=b"", repr=False)
     old: bytes | None = field(default=None, repr=False)
+    is_private: bool = False
 
     @classmethod
     def of(cls, config: ServerConfig) -> ClusterSecrets:
+        if config.admits_no_servers:
+            return cls(secrets.token_bytes(), is_private=True)
         transition = config.transition
         old = "" if transition.accept_no_secret else transition.old_secret
         return cls((config.clustering.secret or "").encode(), None if old is None else old.encode())
@@ -76,6 +84,11 @@ class ClusterSecrets:
 
     def mismatch(self, own_id: str, other_id: str, message: _Signed) -> str:
         """Explain why `verify` has rejected a message. The text is the same for readers on both servers."""
+        if self.is_private:
+            return (
+                f"{own_id} has authorization and no clustering.secret, so it admits no other server: give "
+                "all servers the same secret"
+            )
         if self.current and (message.proof or message.new_proof):
             difference = f"{other_id} has another clustering.secret than {own_id}"
             step = "To change it by rolling restarts, give the previous one as transition.old.secret"

@@ -16,7 +16,6 @@ import time
 from dataclasses import asdict
 
 from liftbridge import __version__
-from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.bootstrap import is_in_use, missing_peers
 from liftbridge.broker.cluster.live_servers import ask_members
 from liftbridge.broker.cluster.service import ClusterService
@@ -50,7 +49,6 @@ class HealthReportCollector:
         self.unattended = unattended
         self._stuck_groups = stuck_groups
         self._services = services
-        self._access = services[AccessControlService]
         self._broker = services.data.server_id
         self._state = services[ClusterService].controller.state
         self._cluster = services[ClusterService].cluster
@@ -67,7 +65,6 @@ class HealthReportCollector:
         health = cluster_pb2.BrokerHealth(
             version=__version__,
             durability=self._services.config.streams.durability,
-            notices=self._access.notices(),
             disk=self._services[StorageService].space.describe(),
         )
         health.notices.extend(self._readiness.zero_subject_warnings(self._state.streams.values()))

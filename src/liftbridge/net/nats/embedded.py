@@ -10,6 +10,8 @@ until the last ack has been sent.
   next server waits for it instead of finding the NATS port in use.
 - If the kernel chose the port, restarts reuse it, so that clients can reconnect.
 - Unless the user supplies a configuration file, NATS requires the login that this server is configured with.
+- No port is open to other machines unless an address is configured for it. nats-server would use all
+  interfaces, so a file without a host gets the loopback address, and another port without one is refused.
 """
 
 from __future__ import annotations
@@ -33,11 +35,13 @@ from urllib.parse import urlsplit
 
 import trio
 
+from liftbridge.net.nats.config_file import NatsListeners, read_listeners
+from liftbridge.util.addresses import address_text
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.private_files import try_lock
 from liftbridge.util.processes import OWN_GROUP, guarded
 
-DEFAULT_HOST = "0.0.0.0"
+DEFAULT_HOST = "127.0.0.1"
 DEFAULT_PORT = 4222
 MAX_PENDING_BYTES = 512 * 1024 * 1024
 WRITE_DEADLINE_SECONDS = 60
@@ -130,9 +134,8 @@ class EmbeddedNats:
     """The supervisor of a nats-server child process. `run` is its task.
 
     Args:
-        config_file: a configuration file for nats-server. It is used unchanged, so it also decides where to
-            listen.
-        host: address to listen on without a configuration file; None for all interfaces.
+        config_file: a configuration file for nats-server. It also decides where to listen.
+        host: address to listen on without a configuration file; None for loopback, "" for all interfaces.
         port: port to listen on without a configuration file; None for 4222, 0 for any free port.
         user, password, token: the login that clients need without a configuration file; empty for none.
         log_to: receives the log lines of the NATS server with their original levels.
@@ -142,7 +145,7 @@ class EmbeddedNats:
 
     Attributes:
         restarts: number of restarts after a failure.
-        is_exposed: whether other machines can reach the server. Known once it is ready.
+        listeners: the hosts that are configured for its ports. Known once it is ready.
     """
 
     def __init__(
@@ -161,9 +164,9 @@ class EmbeddedNats:
     ) -> None:
         assert config_file is None or (host is None and port is None), "the file decides where to listen"
         self.restarts = 0
-        self.is_exposed = False
         self._config_file = None if config_file is None else Path(config_file)
-        self._host = DEFAULT_HOST if host is None else host
+        self._host = DEFAULT_HOST if host is None else host or "0.0.0.0"
+        self.listeners = NatsListeners(self._host, {})
         self._port = DEFAULT_PORT if port is None else port
         self._login = {"token": token} if token else {"user": user, "password": password} if user else {}
         self._log = log_to
@@ -178,6 +181,12 @@ class EmbeddedNats:
     def pid(self) -> int | None:
         """The process id of the running NATS server, None while there is none."""
         return None if self._child is None else self._child.process.pid
+
+    @property
+    def bound_url(self) -> str:
+        """The URL with the address that the port for clients is bound to. Known once the server is ready."""
+        parts = urlsplit(self._client_url or "")
+        return f"{parts.scheme}://{address_text((self.listeners.host or DEFAULT_HOST, parts.port or 0))}"
 
     async def run(self, *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the server until cancelled. Once it is ready, `task_status` gets its URL for local clients.
@@ -218,6 +227,8 @@ class EmbeddedNats:
     async def _run_once(self, program: Path, task_status: trio.TaskStatus[str] | None) -> _NatsProcessResult:
         """Run the server once, until it ends or fails to become ready. The process has ended when this
         returns. Raises EmbeddedNatsError if the program cannot be run."""
+        if self._config_file is not None:
+            self.listeners = await trio.to_thread.run_sync(_checked_listeners, self._config_file)
         child = self._child = await self._spawn(program)
         ready_at: float | None = None
         try:
@@ -288,6 +299,8 @@ class EmbeddedNats:
             stale.unlink(missing_ok=True)
         config_file = self._config_file if self._config_file is not None else self._write_config()
         command = [str(program), "-c", str(config_file), "--ports_file_dir", str(ports)]
+        if self.listeners.host is None:
+            command += ["--addr", DEFAULT_HOST]
         if self._client_url is not None:
             command += ["--port", str(urlsplit(self._client_url).port)]
         return command
@@ -334,7 +347,6 @@ class EmbeddedNats:
             except (OSError, ValueError):
                 return None  # not complete yet
             local = [url for url in urls if urlsplit(url).hostname in _LOOPBACK]
-            self.is_exposed = len(local) < len(urls)
             return next(iter(local + urls), None)
         return None
 
@@ -344,7 +356,7 @@ class EmbeddedNats:
         if any("address already in use" in line for line in self._tail):
             advice = (
                 ". Another program has that port: stop it, use it as an external NATS with --nats-servers, "
-                "or choose another port in a file given with --embedded-nats-config"
+                "or choose another port with nats.embedded.listen or in the file of --embedded-nats-config"
             )
         return f"the embedded NATS server does not start: it {result.end}{lines}{advice}"
 
@@ -378,6 +390,19 @@ class EmbeddedNats:
             level = max(level, logging.WARNING)  # a slow consumer means lost messages
         self._tail.append(message.strip())
         self._log.log(level, "%s", message.strip())
+
+
+def _checked_listeners(config_file: Path) -> NatsListeners:
+    """Read the addresses in a file. Raises EmbeddedNatsConfigError if a port other than that for clients has
+    none, since nats-server has no option that would keep all such ports on loopback."""
+    listeners = read_listeners(config_file)
+    for block, host in listeners.blocks.items():
+        if host is None:
+            raise EmbeddedNatsConfigError(
+                f"{config_file}: the block `{block}` has a port but no address, so NATS would open it to all "
+                "machines; add `host: 127.0.0.1` to the block, or `host: 0.0.0.0` for all interfaces"
+            )
+    return listeners
 
 
 def _quoted(text: str) -> str:

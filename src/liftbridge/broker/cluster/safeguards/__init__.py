@@ -7,5 +7,6 @@
 - `minimum_level.py` refuses to run beside releases that are too old, which `level_survey.py` finds, and
   upgrades their cluster once it is stopped.
 - `own_certificate.py` refuses a certificate with which a transition to TLS would split the cluster.
+- `loopback.py` keeps a server that listens on loopback out of a cluster with other machines.
 - `lost_replicas.py` finds the replicas whose loss the registration has to report.
 """
