@@ -30,6 +30,7 @@ COMMANDS = {
     "events": ("monitoring.events", "print stream and consumer group events"),
     "context": ("access.context", "save and select named connections"),
     "token": ("access.token", "create, list and revoke client tokens; no server is needed"),
+    "policy-rules": ("access.policy_rules", "print the rules that a policy lacks for streams and groups"),
     "nats-permissions": ("access.nats_permissions", "print the users and permissions that NATS needs"),
     "import": ("transfer.importing", "import the data of the original Liftbridge server"),
     "recover": ("servers.recover", "make a cluster of one from a surviving data directory"),
