@@ -61,6 +61,8 @@ nats:
   # Login of the servers: the entries `user` and `password`. A NATS cluster of the chart then requires it of everybody,
   # and accepts no other NATS servers. It takes all characters but " and \.
   existingSecret: ""
+  # If clients need a token or a certificate, the chart requires that login, unless this is set.
+  allowAnonymous: false
   replicas: 3
   image: nats:2.15-alpine
   # NATS buffers an eighth of the memory limit for each slow connection, up to 512 MiB, and then disconnects it.

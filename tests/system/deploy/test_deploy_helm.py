@@ -451,6 +451,13 @@ def _urls(ports):
         return json.loads(ports.read_text())["nats"]
 
 
+def test_login_for_clients_needs_one_for_nats():
+    values = {"config": {"tls": {"client.authz.enabled": True}}}
+    assert "set nats.existingSecret" in template(values).stderr
+    for nats in ({"existingSecret": "login"}, {"allowAnonymous": True}):
+        assert template(values | {"nats": nats}).returncode == 0
+
+
 def test_settings_may_be_nested():
     def settings(config):
         text = render({"config": config})["ConfigMap", "logs-liftbridge"]["data"]["liftbridge.yaml"]

@@ -110,6 +110,19 @@ pod never becomes ready. The pods themselves are looked up, because the previous
 {{- end }}
 {{- end }}
 
+{{/* Whoever can use NATS reads and writes streams, so servers that require a login need one there too. */}}
+{{- define "liftbridge.checkNatsLogin" -}}
+{{- if and .Values.nats.enabled (not .Values.nats.existingSecret) (not .Values.nats.allowAnonymous) }}
+{{- $settings := include "liftbridge.config" . | fromYaml }}
+{{- range .Values.extraEnv }}{{ $_ := set $settings (trimPrefix "LIFTBRIDGE_" .name | replace "_" "." | lower) .value }}{{ end }}
+{{- range list "tls.client.auth.enabled" "tls.client.authz.enabled" }}
+{{- if has (get $settings . | toString | lower) (list "1" "t" "true" "y" "yes" "on") }}
+{{- fail (printf "%s is set, but every pod could still read and write streams through the NATS servers of the chart; set nats.existingSecret, or accept that with nats.allowAnonymous=true" .) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* What a server with these variables (`env`) and this file (`config`) accepts: plaintext, tls or both. */}}
 {{- define "liftbridge.transports" -}}
 {{- $settings := fromYaml .config }}

@@ -4,6 +4,7 @@
 {{- $transition := .Values.transition | default dict }}
 {{- include "liftbridge.checkRollout" . }}
 {{- include "liftbridge.checkTransition" . }}
+{{- include "liftbridge.checkNatsLogin" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
