@@ -377,7 +377,6 @@ def _server(files, token, tmp_path):
         "clustering.server.id": "one",
         "cursors.stream.partitions": 1,
         "tls.client.authz.tokens": str(files.tokens),
-        "tls.client.authz.groups.enabled": True,
         "tls.client.authz.audit.allowed": "info",
         "tls.client.authz.audit.max.rate": 10_000,
         "groups.consumer.timeout": "1h",
