@@ -92,8 +92,8 @@ class LiftbridgeServer:
     """A liftbridge server. Call `serve` to run it.
 
     Arguments:
-        embedded_host: the address of an embedded NATS server without a configuration file. None means all
-            interfaces.
+        embedded_host: the address of an embedded NATS server without a configuration file. None means
+            loopback.
         embedded_port: its port. None means 4222, and 0 means any free port.
         observe: returns the monitoring task, which serves metrics and health checks.
         lifecycle: tracks the server's phase, which is reported to a service manager such as systemd.

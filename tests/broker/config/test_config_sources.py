@@ -96,6 +96,7 @@ ORIGINAL: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "telemetry.interval.seconds": ("60", lambda c: c.telemetry.interval_seconds, 60),
 }
 OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
+    "nats.embedded.listen": (":4333", lambda c: c.nats.embedded_listen.port, 4333),
     "nats.embedded.program": ("n", lambda c: c.nats.embedded_program, Path("n")),
     "mirrors.sources.file": ("sources", lambda c: c.mirrors.sources_file, Path("sources")),
     "queues.max.open.jobs": ("7", lambda c: c.queues.max_open_jobs, 7),
@@ -197,13 +198,19 @@ OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
 # Keys that need another one beside them, or exclude it.
 PARTNERS = {
     "transition.accept.plaintext": ["tls.key", "tls.cert"],
-    "transition.accept.no.certificate": ["tls.key", "tls.cert", "tls.client.auth.enabled"],
+    "transition.accept.no.certificate": ["tls.key", "tls.cert", "tls.client.auth.enabled", "tls.client.auth.ca"],
     "transition.accept.no.secret": ["clustering.secret"],
     "transition.old.secret": ["clustering.secret"],
     "transition.old.secret.file": ["clustering.secret"],
     "tls.key": ["tls.cert"],
     "tls.cert": ["tls.key"],
-    "tls.client.auth.enabled": ["tls.key", "tls.cert"],
+    "tls.client.auth.enabled": ["tls.key", "tls.cert", "tls.client.auth.ca"],
+    "tls.client.auth.ca": ["tls.key", "tls.cert", "tls.client.auth.enabled"],
+    "tls.client.authz.model": ["tls.client.authz.enabled"],
+    "tls.client.authz.policy": ["tls.client.authz.enabled"],
+    "tls.client.authz.tokens": ["tls.client.authz.enabled"],
+    "clustering.tls.ca": ["tls.key", "tls.cert"],
+    "nats.tls.handshake.first": ["nats.tls.ca"],
     "nats.tls.key": ["nats.tls.cert"],
     "nats.tls.cert": ["nats.tls.key"],
     "nats.password": ["nats.user"],
@@ -360,11 +367,6 @@ def test_line_break_at_the_end_of_a_variable_is_left_out(load_text: Load) -> Non
     assert (config.nats.user, config.nats.password) == ("lift", " a b ")
 
 
-def test_secret_truncated_by_yaml_comment_is_reported(load_text: Load) -> None:
-    (warning,) = load_text("clustering.secret: #correct-horse-battery").warnings
-    assert warning.startswith("clustering.secret has no value")
-
-
 @pytest.mark.parametrize("limit", ["max.bytes", "max.messages", "max.age"])
 def test_retention_of_minus_one_means_no_limit(load_text: Load, limit: str) -> None:
     assert load_text(f"streams.retention.{limit}: -1") == load_text(f"streams.retention.{limit}: 0")
@@ -459,7 +461,7 @@ def test_file_of_gufo_liftbridge_test_helper_loads(load_text: Load) -> None:
         ),
         ("tls.client.authz: {enabled: true, tokens: t}", "needs tls.client.authz.model"),
         (
-            "tls.client.authz: {enabled: true, model: m, policy: p, tokens: t}",
+            "listen: :9292\ntls.client.authz: {enabled: true, model: m, policy: p, tokens: t}",
             "tokens without TLS would let tokens cross the network",
         ),
         (
@@ -484,7 +486,7 @@ def test_file_of_gufo_liftbridge_test_helper_loads(load_text: Load) -> None:
         ),
         (
             "tls: {key: k, cert: c, client.authz: {enabled: true, model: m, policy: p, tokens: t}}\n"
-            "transition.accept.plaintext: true",
+            "listen: :9292\ntransition.accept.plaintext: true",
             "would let tokens cross the network",
         ),
         ("nats.password: secret", "nats.password is set without nats.user"),
@@ -639,9 +641,7 @@ def test_password_on_command_line_causes_a_warning(load_text: Load) -> None:
 
 
 def test_ineffective_settings_cause_a_warning(load_text: Load) -> None:
-    (warning,) = load_text("clustering.tls.ca: ca.pem").warnings
-    assert "clustering.tls.ca" in warning
-    (warning,) = load_text("tls.client.auth.ca: ca.pem").warnings
+    (warning,) = load_text("tls.client.auth: {enabled: false, ca: ca.pem}").warnings
     assert "tls.client.auth.ca" in warning
     (warning,) = load_text("nats: {embedded: no, embedded.config: n.conf}").warnings
     assert "nats.embedded.config" in warning

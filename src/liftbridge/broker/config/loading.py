@@ -23,8 +23,9 @@ from liftbridge.broker.config.keys import (
 )
 from liftbridge.broker.config.memory_limits import fit_budgets
 from liftbridge.broker.config.secret_files import with_secrets
+from liftbridge.broker.config.security_checks import check_security
 from liftbridge.broker.config.values import ConfigError, RawConfigValue
-from liftbridge.broker.config.written_values import SECRETS, separate_ports
+from liftbridge.broker.config.written_values import separate_ports
 from liftbridge.log.encryption_keys import (
     MASTER_KEY_VARIABLE,
     OLD_KEYS_SETTING,
@@ -64,14 +65,10 @@ def load(
     config = _complete(_build(given), given, environ)
     config, memory_warnings = fit_budgets(config, given, memory_limit)
     _check_combinations(config)
+    check_security(config, settings)
     config = _with_keys(config, environ)
-    empty = [key for key, setting in settings.items() if setting.value is None and key in SECRETS]
-    warnings = [*ignored, *two_ports, *map(_no_secret, empty), *_warnings(config, given, environ)]
+    warnings = [*ignored, *two_ports, *_warnings(config, given, environ)]
     return replace(config, warnings=(*warnings, *memory_warnings))
-
-
-def _no_secret(key: str) -> str:
-    return f"{key} has no value, so it is not set; a text that begins with # needs quotes"
 
 
 def namespace_of(path: str | None, environ: Mapping[str, str]) -> str:
@@ -293,8 +290,6 @@ def _warnings(
             "tls.client.authz.enabled denies the calls of clients without a certificate or a token, also "
             "during a transition; enable it when the transition is finished"
         )
-    if config.clustering.tls_ca is not None and not config.tls.enabled:
-        warnings.append("clustering.tls.ca has no effect without tls.cert and tls.key")
     for key, file in (("policy", config.tls.client_authz_policy), ("tokens", config.tls.client_authz_tokens)):
         if file is not None and not config.tls.client_authz_enabled:
             warnings.append(f"tls.client.authz.{key} has no effect while tls.client.authz.enabled is false")
