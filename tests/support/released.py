@@ -32,13 +32,14 @@ RELEASES = {
     "0.6.0": "47171e5",
     "0.7.0": "ad68ae3",
     "0.8.0": "3fc7111",
+    "0.9.0": "a6aa69d",
 }
 COMMIT = RELEASES["0.1.0"]
 # The releases with a lower feature level, from which an upgrade has to be finished, and the last of them.
-LOWER_LEVEL = [version for version in RELEASES if version < "0.9.0"]
+LOWER_LEVEL = list(RELEASES)
 # The releases from which servers can be upgraded one at a time, and to which they can go back.
-ROLLING = ["0.7.0", "0.8.0"]
-LATEST = RELEASES["0.8.0"]
+ROLLING = ["0.7.0", "0.8.0", "0.9.0"]
+LATEST = RELEASES["0.9.0"]
 # Read at import, because `prebuild.py` has threads and `sysconfig` returns None while another one loads it.
 _ABI = sysconfig.get_config_var("SOABI")
 

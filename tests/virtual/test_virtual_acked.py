@@ -1,7 +1,8 @@
 """A leader that is alive loses no message that it has acked, whatever makes it give up its partition.
 
-Its links are congested, so that its followers lack seconds of the messages that it has acked with the policy
-LEADER. Every way to change a live leader belongs in `CAUSES`. `make search KIND=acked` searches.
+Its links are congested. In a stream with the durability `standard`, its followers therefore lack seconds of
+the messages that it has acked with the policy LEADER. With the default durability, not even a dead leader
+loses one. Every way to change a live leader belongs in `CAUSES`. `make search KIND=acked` searches.
 """
 
 import itertools
@@ -111,6 +112,9 @@ class Run:
 
     async def start(self, role="other", level=FeatureLevel.CURRENT, policy="always", size=3, **stream):
         settings = {"streams.sync.policy": policy}
+        stream = {"durability": "standard", "min_isr": 2} | stream
+        if level < FeatureLevel.DURABILITY:
+            del stream["durability"]  # the cluster cannot store it, so every ack waits for the commit
         if level < FeatureLevel.CURRENT:
             create_unfinished_upgrade(self.cluster.machine("s1").disk.directory, "s1", level)
         await self.cluster.form(settings, size=size)
@@ -262,16 +266,30 @@ async def test_only_a_dead_or_cut_off_leader_is_excused(cluster, cause):
     assert unexcused_losses(cluster, {b"much later": world.now() + 60})
 
 
+@pytest.mark.parametrize("cause", EXCUSED_CAUSES)
+@scenario
+async def test_default_stream_loses_nothing_with_a_dead_or_cut_off_leader(cluster, cause):
+    run = Run(cluster)
+    await run.start(durability=None, min_isr=None)
+    await trio.sleep(3)
+    await run.cause(cause, run.leader)
+    await trio.sleep(10)
+    lost = await run.finish()
+    assert run.acked and not lost, f"{len(lost)} acked messages are lost"
+
+
 @scenario
 async def test_random_causes(cluster):
     """The search runs this with many seeds."""
     choices = world.choices
     run = Run(cluster)
+    durability = choices.choice((None, "standard"))
     await run.start(
         choices.choice(("controller", "other")),
-        FeatureLevel.CURRENT - choices.choice((0, 0, 0, 1, 2)),
+        FeatureLevel.CURRENT - choices.choice((0, 0, 0, 1)),
         choices.choice(("always", "always", "interval")),
-        min_isr=choices.choice((1, 2, 2, 3)),
+        durability=durability,
+        min_isr=choices.choice((1, 2, 2, 3)) if durability else None,
     )
     causes = [*CAUSES, *CAUSES, *EXCUSED_CAUSES]
 
@@ -285,5 +303,6 @@ async def test_random_causes(cluster):
             if cluster.is_alive(victim):
                 tasks.start_soon(attempt, choices.choice(causes), victim)
         await trio.sleep(choices.uniform(1, 14))
-    findings = unexcused_losses(cluster, await run.finish())
+    lost = await run.finish()
+    findings = unexcused_losses(cluster, lost) if durability else [f"{each!r} is lost" for each in lost]
     assert not findings, f"{len(findings)} findings, such as: {findings[0]}"

@@ -30,7 +30,7 @@ from liftbridge.client import StatusCode
 from liftbridge.proto import api_pb2
 
 CURSORS = "__cursors"
-SETTINGS = {"cursors.stream.partitions": 1, "clustering.min.insync.replicas": 2}
+SETTINGS = {"cursors.stream.partitions": 1}
 DEAD_LETTERS = f"{STREAM}.dead"
 
 

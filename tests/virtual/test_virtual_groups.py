@@ -307,7 +307,7 @@ async def test_committed_log(cluster, size, episodes):
     await cluster.form(size=int(size))
     await wait_healthy(cluster)
     async with cluster.client() as client, trio.open_nursery() as readers:
-        settings = {"replication_factor": min(int(size), 4), "min_isr": 2, "segment_max_bytes": 4000}
+        settings = {"replication_factor": min(int(size), 4), "segment_max_bytes": 4000}
         await client.create_stream(STREAM, **settings)
         replicas = (await client.partition(STREAM)).replicas
         events = LogEpisodes(cluster, client, replicas)

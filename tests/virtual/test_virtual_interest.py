@@ -150,7 +150,7 @@ async def test_subscribers_come_and_go(cluster):
     if has_routes := world.choices.random() < 0.6:
         cluster.nats_cluster.grow()
     await servers.form_quiet(cluster)
-    await create("s1", replicationFactor=3, minIsr={"value": 2})
+    await create("s1")
     producer = Producer(cluster)
     cluster.tasks.start_soon(producer.run)
     for _ in range(3):

@@ -20,7 +20,7 @@ PARTITIONS = 6
 
 async def create(cluster, client):
     """Create a stream whose partitions have one leader, and let each get its share of the batches."""
-    await client.create_stream(STREAM, partitions=PARTITIONS, replication_factor=3, min_isr=2)
+    await client.create_stream(STREAM, partitions=PARTITIONS)
     await client.cluster.elect(STREAM, leader=LEADER)
     await wait_healthy(cluster)
     for _, partition in itertools.product(range(4), range(PARTITIONS)):

@@ -14,7 +14,7 @@ from liftbridge.client import Client, Move, StatusCode, StreamExistsError
 
 async def set_up(client: Client, leader: str, down: str) -> None:
     admin = client.cluster
-    await client.create_stream(STREAM, replication_factor=3, min_isr=2, exist_ok=True)
+    await client.create_stream(STREAM, exist_ok=True)
     await client.create_stream("keyed", replication_factor=3, keyed=True, exist_ok=True)
     await client.create_stream("idle", replication_factor=3, partitions=3, exist_ok=True)
     await admin.edit_stream(STREAM, retention_max_age=timedelta(days=1), add_subjects=["more"])

@@ -22,7 +22,7 @@ class Site:
 
     async def form(self, places, settings):
         """Start one server after the other, so that the first ones get all votes and internal streams."""
-        self.settings = {"busy.polling": False, "clustering.min.insync.replicas": 2} | SEED | settings
+        self.settings = {"busy.polling": False} | SEED | settings
         for place in places:
             await self.add(place)
         await self.settle()

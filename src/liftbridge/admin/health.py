@@ -427,7 +427,7 @@ def _risks(status: ClusterStatus) -> Iterator[HealthFinding]:
         names = [f"{stream}/{partition}" for stream, partition in risk.partitions[:_MAX_PARTITIONS_PER_LINE]]
         names += ["others"] if len(risk.partitions) > len(names) else []
         named = f" ({listed(names)})" if names else ""
-        label = "By choice" if risk.cause == "one_replica_chosen" else "At risk"
+        label = "At risk"
         key = f"risk:{risk.cause}"
         if risk.cause in UNATTENDED_CAUSES:
             label, key = "Not done", f"unattended:{risk.cause}:{risk.reason}"

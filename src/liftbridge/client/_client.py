@@ -128,7 +128,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         subject: str | Sequence[str] | None = None,
         *,
         partitions: int = 1,
-        replication_factor: int = 1,
+        replication_factor: int = 0,
         group: str = "",
         retention_max_bytes: int | None = None,
         retention_max_messages: int | None = None,
@@ -168,13 +168,14 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 `name`. Messages that are published to the stream by name get the first subject.
             partitions: The number of partitions. Partition 0 records each subject, and partition
                 n records `<subject>.<n>`.
-            replication_factor: The number of replicas of each partition, or -1 for one on every server.
+            replication_factor: The number of replicas of each partition, or -1 for one on every server. 0
+                means three, or as many as there are servers until more join.
             group: A NATS queue group. Streams in the same group share the messages of a subject.
             keyed: Keep each key in one partition and index it, for `append`, `history` and
                 `start="latest_per_key"` (docs/guides/keyed-streams.md).
             key_from_subject: Use this many leading tokens of the subject as the key. It implies `keyed`.
-            durability: `"replicated"` gives the stream at least three replicas and a minimum ISR of 2, and
-                makes every ack wait for the commit. `"standard"` opts out where the servers default to that.
+            durability: `"standard"` lets one server ack a message alone, so that acked messages can be lost.
+                By default, every ack waits for the commit, which from three replicas on needs a majority.
             exist_ok: Accept an existing stream of that name and leave it unchanged. A warning is logged if it
                 has another number of partitions, fewer replicas or other settings than requested.
 

@@ -58,7 +58,7 @@ def _create_command(given: ActionArguments) -> CommandLine:
     flags = (
         *(("--subject", subject) for subject in _subjects(given) if _subjects(given) != [name]),
         *flag("--partitions", given.integer("partitions", 1, 1), 1),
-        *flag("--replication-factor", given.integer("replicas", 1, -1), 1),
+        *flag("--replication-factor", given.integer("replicas", 0, -1), 0),
         *flag("--group", given.text("group", "")),
         *_setting_flags(given),
     )
@@ -84,7 +84,7 @@ async def _create(client: lc.Client, given: ActionArguments) -> Document:
         name,
         _subjects(given),
         partitions=given.integer("partitions", 1, 1),
-        replication_factor=given.integer("replicas", 1, -1),
+        replication_factor=given.integer("replicas", 0, -1),
         group=given.text("group", ""),
         **_settings(given),
     )

@@ -38,6 +38,8 @@ from liftbridge.importing.streams import GoServerStreamCatalog
 from liftbridge.proto import original_pb2 as original
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.stream_settings import FORMER_MAX_AGE
+from liftbridge.util.quantities import MILLISECOND
 
 _FLAGS = frozenset(
     {"compact_enabled", "auto_pause_disable_if_subscribers", "optimistic_concurrency_control", "encryption"}
@@ -86,7 +88,7 @@ def _operations(
     yield FinishUpgradeOperation(FeatureLevel.CURRENT)
     now = time.time_ns()
     for stream in streams.by_name.values():
-        settings = INTERNAL_STREAM_SETTINGS.get(stream.name) or _settings(stream.settings)
+        settings = INTERNAL_STREAM_SETTINGS.get(stream.name) or _settings(stream.settings, config)
         stream_id = uuid.uuid5(cluster_id, f"stream {stream.name}")
         yield CreateStreamOperation(
             name=stream.name,
@@ -129,10 +131,15 @@ def is_usable(server_id: str) -> bool:
     return True
 
 
-def _settings(settings: original.OriginalSettings) -> StreamSettings:
-    """Convert the settings that a stream had set explicitly. Negative values (no limit) become 0."""
+def _settings(settings: original.OriginalSettings, config: ServerConfig) -> StreamSettings:
+    """Convert the settings that a stream had set explicitly. Negative values (no limit) become 0.
+
+    A stream that had the original's default age limit keeps it as a setting of its own.
+    """
     values: dict[str, Any] = {
         field.name: bool(number.value) if field.name in _FLAGS else max(0, number.value)
         for field, number in settings.ListFields()
     }
+    if config.streams.retention_max_age is None:
+        values.setdefault("retention_max_age_ms", FORMER_MAX_AGE // MILLISECOND)
     return StreamSettings(**values)

@@ -600,17 +600,31 @@ class DeleteMessagesRequest(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., key: _Optional[bytes] = ..., stream_id: _Optional[str] = ...) -> None: ...
 
 class PendingErasure(_message.Message):
-    __slots__ = ("broker", "reason", "working")
+    __slots__ = ("broker", "reason", "working", "needs_repeat")
     BROKER_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     WORKING_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_REPEAT_FIELD_NUMBER: _ClassVar[int]
     broker: str
     reason: str
     working: bool
-    def __init__(self, broker: _Optional[str] = ..., reason: _Optional[str] = ..., working: bool = ...) -> None: ...
+    needs_repeat: bool
+    def __init__(self, broker: _Optional[str] = ..., reason: _Optional[str] = ..., working: bool = ..., needs_repeat: bool = ...) -> None: ...
+
+class ErasedDeadLetters(_message.Message):
+    __slots__ = ("stream", "offsets", "older", "problem")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    OLDER_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    older: _containers.RepeatedScalarFieldContainer[int]
+    problem: str
+    def __init__(self, stream: _Optional[str] = ..., offsets: _Optional[_Iterable[int]] = ..., older: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class DeleteMessagesResponse(_message.Message):
-    __slots__ = ("stream_id", "partition", "empty", "erased_on", "pending", "offsets", "next_partition", "key_recorded")
+    __slots__ = ("stream_id", "partition", "empty", "erased_on", "pending", "offsets", "next_partition", "key_recorded", "dead_letters")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     EMPTY_FIELD_NUMBER: _ClassVar[int]
@@ -619,6 +633,7 @@ class DeleteMessagesResponse(_message.Message):
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PARTITION_FIELD_NUMBER: _ClassVar[int]
     KEY_RECORDED_FIELD_NUMBER: _ClassVar[int]
+    DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
     stream_id: str
     partition: int
     empty: _containers.RepeatedScalarFieldContainer[int]
@@ -627,7 +642,8 @@ class DeleteMessagesResponse(_message.Message):
     offsets: _containers.RepeatedScalarFieldContainer[int]
     next_partition: int
     key_recorded: bool
-    def __init__(self, stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., erased_on: _Optional[_Iterable[str]] = ..., pending: _Optional[_Iterable[_Union[PendingErasure, _Mapping]]] = ..., offsets: _Optional[_Iterable[int]] = ..., next_partition: _Optional[int] = ..., key_recorded: bool = ...) -> None: ...
+    dead_letters: ErasedDeadLetters
+    def __init__(self, stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., erased_on: _Optional[_Iterable[str]] = ..., pending: _Optional[_Iterable[_Union[PendingErasure, _Mapping]]] = ..., offsets: _Optional[_Iterable[int]] = ..., next_partition: _Optional[int] = ..., key_recorded: bool = ..., dead_letters: _Optional[_Union[ErasedDeadLetters, _Mapping]] = ...) -> None: ...
 
 class ExplainMessageRequest(_message.Message):
     __slots__ = ("stream", "partition", "offset", "resume")

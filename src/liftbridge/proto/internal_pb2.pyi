@@ -167,17 +167,19 @@ class Placement(_message.Message):
     def __init__(self, replicas: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class Guarantees(_message.Message):
-    __slots__ = ("min_isr", "unclean_election", "synced")
+    __slots__ = ("min_isr", "unclean_election", "synced", "majority")
     MIN_ISR_FIELD_NUMBER: _ClassVar[int]
     UNCLEAN_ELECTION_FIELD_NUMBER: _ClassVar[int]
     SYNCED_FIELD_NUMBER: _ClassVar[int]
+    MAJORITY_FIELD_NUMBER: _ClassVar[int]
     min_isr: int
     unclean_election: bool
     synced: bool
-    def __init__(self, min_isr: _Optional[int] = ..., unclean_election: bool = ..., synced: bool = ...) -> None: ...
+    majority: bool
+    def __init__(self, min_isr: _Optional[int] = ..., unclean_election: bool = ..., synced: bool = ..., majority: bool = ...) -> None: ...
 
 class CreateStream(_message.Message):
-    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "guarantees", "more_subjects", "mirror")
+    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "guarantees", "more_subjects", "mirror", "wanted_replicas")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -188,6 +190,7 @@ class CreateStream(_message.Message):
     GUARANTEES_FIELD_NUMBER: _ClassVar[int]
     MORE_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     MIRROR_FIELD_NUMBER: _ClassVar[int]
+    WANTED_REPLICAS_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     group: str
@@ -198,7 +201,8 @@ class CreateStream(_message.Message):
     guarantees: Guarantees
     more_subjects: _containers.RepeatedScalarFieldContainer[str]
     mirror: Mirror
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., more_subjects: _Optional[_Iterable[str]] = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ...) -> None: ...
+    wanted_replicas: int
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[Placement, _Mapping]]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., more_subjects: _Optional[_Iterable[str]] = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., wanted_replicas: _Optional[int] = ...) -> None: ...
 
 class AddPartitions(_message.Message):
     __slots__ = ("name", "stream_id", "first", "partitions")

@@ -15,13 +15,16 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
 from liftbridge.protocol.feature_levels import FeatureLevel
-from liftbridge.util.quantities import INT64_MAX, MINUTE, SECOND
+from liftbridge.util.quantities import HOUR, INT64_MAX, MINUTE, SECOND
 
 INT32_MAX = 2**31 - 1
 
 # The values of the setting `durability`.
 STANDARD = "standard"
 REPLICATED = "replicated"
+
+# The age limit that the original Liftbridge and releases up to 0.9.0 give a stream that sets none.
+FORMER_MAX_AGE = 168 * HOUR
 
 
 class StreamSettingSpec(NamedTuple):
@@ -209,16 +212,16 @@ class StreamSettings:
     durability: str | None = _setting(
         "word",
         "Durability",
-        "replicated keeps at least 3 replicas and a minimum ISR of 2, and makes every ack wait for the "
-        "commit; standard leaves these choices to the other settings and to publishers",
-        words={STANDARD: "as the replicas and publishers choose", REPLICATED: "at least three copies"},
+        "replicated, the default, acks a message once it is committed, which from three replicas on needs "
+        "a majority; standard allows acks that one server has given alone, so acked messages can be lost",
+        words={REPLICATED: "acks survive the loss of a server", STANDARD: "one server may ack alone"},
         level=FeatureLevel.DURABILITY,
     )
 
     @property
     def is_replicated(self) -> bool:
-        """Whether the stream has the durability `replicated` (`core/metadata/durability.py`)."""
-        return self.durability == REPLICATED
+        """Whether the stream has not opted out of replicated acks (`core/metadata/durability.py`)."""
+        return self.durability != STANDARD
 
     @property
     def uses_private_subjects(self) -> bool:

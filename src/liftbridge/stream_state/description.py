@@ -46,6 +46,7 @@ def describe(stream: StreamRecord, in_effect: StreamSettings) -> backup_pb2.Stre
     definition.moreSubjects.extend(stream.more_subjects)
     definition.partitions = len(stream.partitions)
     definition.replicationFactor = stream.replication_factor
+    in_effect = replace(in_effect, min_isr=stream.guarantees.min_isr)  # a copy has a majority of its own
     description = backup_pb2.Stream(
         name=stream.name,
         definition=definition.SerializeToString(deterministic=True),

@@ -1,4 +1,4 @@
-"""How many copies a stream has at least: the durability `replicated`, and the replicas of dead letters."""
+"""How many copies a stream has, how many of them a commit needs, and the replicas of dead letters."""
 
 import uuid
 
@@ -7,10 +7,12 @@ from controller_cases import STREAM, Controlled
 from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata import durability
+from liftbridge.core.metadata.broker_operations import FenceBrokerOperation
 from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.moves import PlannedReplicaMove, placed_by_hand, resized
+from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement
-from liftbridge.core.metadata.removal import hindrance
+from liftbridge.core.metadata.replica_operations import ReassignPartitionsOperation, ReplicaReassignment
 from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.core.metadata.validation import dead_letter_subject
 from liftbridge.protocol.feature_levels import FeatureLevel
@@ -31,48 +33,61 @@ def add_dead_letters(cluster, replicas="a", subject=None, **settings):
     )
 
 
-@pytest.mark.parametrize(
-    ("requested", "default", "stored"),
-    [
-        (None, "standard", None),
-        (None, "replicated", "replicated"),
-        ("standard", "standard", "standard"),
-        ("standard", "replicated", "standard"),
-        ("replicated", "standard", "replicated"),
-        ("replicated", "replicated", "replicated"),
-    ],
-)
-def test_stream_chooses_before_its_server(requested, default, stored):
-    assert durability.chosen_durability(requested, default, None) == stored
+def finish_upgrade(cluster):
+    cluster.apply(FinishUpgradeOperation(FeatureLevel.SAFE_DEFAULTS))
 
 
-def test_dead_letters_take_the_durability_of_their_stream_and_not_of_the_server():
-    cluster = Controlled()
-    assert durability.chosen_durability(None, "replicated", cluster.state.stream("orders")) is None
-    assert (
-        durability.chosen_durability(None, "standard", edit(cluster, durability="replicated")) == "replicated"
-    )
+def move(cluster, replicas):
+    change = ReplicaReassignment(STREAM, 0, cluster.partition.epoch, tuple(replicas))
+    cluster.apply(ReassignPartitionsOperation((change,)))
 
 
-@pytest.mark.parametrize(
-    ("requested", "serving", "replicas"),
-    [(0, 5, 3), (1, 3, 3), (2, 3, 3), (3, 2, 2), (1, 1, 1), (5, 5, 5), (4, 3, 4), (-1, 5, -1), (-2, 3, -2)],
-)
-def test_replicas_of_a_new_stream(requested, serving, replicas):
-    assert durability.replicas_at_creation(requested, serving) == replicas
+def required(cluster):
+    return cluster.partition.required_isr(cluster.state.stream("orders").guarantees)
 
 
-@pytest.mark.parametrize("members", range(1, 6))
-def test_client_gets_no_stream_that_cannot_have_its_copies(members):
-    for serving in range(members + 1):
-        if members >= 3 and serving >= 2:
-            durability.check_servers("orders", members, serving)
-        else:
-            with pytest.raises(MetadataError, match=r"FAILED_PRECONDITION.*--durability standard"):
-                durability.check_servers("orders", members, serving)
+@pytest.mark.parametrize(("replicas", "needed"), [(1, 1), (2, 1), (3, 2), (4, 3), (5, 3)])
+def test_commit_needs_a_majority_from_three_replicas_on(replicas, needed):
+    cluster = Controlled("abcde", replicas=replicas)
+    assert required(cluster) == 1  # as on the servers of 0.9.0
+    finish_upgrade(cluster)
+    assert required(cluster) == needed
+    assert copy_of(cluster.state).stream("orders") == cluster.state.stream("orders")
+    edit(cluster, min_isr=1)  # checked before the stream had its replicas
+    assert required(cluster) == needed
+    edit(cluster, durability="standard")
+    assert required(cluster) == 1
+    edit(cluster, reset=("durability",))
+    assert required(cluster) == needed
 
 
-def test_no_operation_gives_a_replicated_stream_a_minimum_isr_of_one():
+def test_replicas_that_are_still_being_filled_do_not_raise_the_majority():
+    cluster = Controlled(replicas=1)
+    finish_upgrade(cluster)
+    move(cluster, "abc")
+    assert (cluster.partition.adding, required(cluster)) == (("b", "c"), 1)
+
+
+def test_smaller_majority_ends_the_eligibility_of_the_replicas_that_it_commits_without():
+    cluster = Controlled("abcdef", replicas=5)
+    finish_upgrade(cluster)
+    for name in "edc":
+        cluster.apply(FenceBrokerOperation(name, cluster.epoch(name)))
+    assert (cluster.partition.elr, required(cluster)) == (("c",), 3)
+    move(cluster, "acf")
+    assert (cluster.partition.isr, cluster.partition.elr, required(cluster)) == (("a", "b"), (), 2)
+
+
+def test_finished_upgrade_lets_a_short_replicated_stream_keep_growing():
+    cluster = Controlled(replicas=2)
+    edit(cluster, durability="replicated")
+    finish_upgrade(cluster)
+    assert durability.missing_replicas(cluster.state.streams) == {"orders": 3}
+    move(cluster, "a")
+    assert not durability.missing_replicas(cluster.state.streams)
+
+
+def test_replicated_stream_has_a_minimum_isr_of_two_before_the_upgrade_is_finished():
     cluster = Controlled()
     creation = create("new", 2, settings=StreamSettings(durability="replicated", min_isr=1))
     assert creation.level == FeatureLevel.DURABILITY
@@ -86,15 +101,14 @@ def test_no_operation_gives_a_replicated_stream_a_minimum_isr_of_one():
     assert edit(cluster, durability="standard").guarantees.min_isr == 1
 
 
-def test_replicated_stream_keeps_three_replicas_until_it_opts_out():
+def test_replicated_stream_keeps_three_replicas_until_the_upgrade_is_finished():
     cluster = Controlled()
     edit(cluster, durability="replicated")
-    with pytest.raises(MetadataError, match="stream edit orders --durability standard"):
+    with pytest.raises(MetadataError, match="cluster upgrade finish"):
         resized(cluster.state, "orders", 2)
-    with pytest.raises(MetadataError, match="stream edit orders --durability standard"):
+    with pytest.raises(MetadataError, match="cluster upgrade finish"):
         placed_by_hand(cluster.state, [PlannedReplicaMove("orders", 0, ("a", "b"))])
-    assert "--durability standard" in hindrance("c", cluster.state.streams.values(), cluster.state.registry)
-    edit(cluster, durability="standard")
+    finish_upgrade(cluster)
     assert len(resized(cluster.state, "orders", 2)) == 1
 
 

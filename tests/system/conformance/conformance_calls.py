@@ -140,9 +140,9 @@ def delivers_nothing(api: Api, stream: str, *positions: dict[str, Any]) -> bool:
     return all(end in (([], EXPIRED), ([api_pb2.Message()], EXPIRED)) for end in ends)
 
 
-def unacked(api: Api, stream: str, value: bytes, offset: int) -> Any:
-    """Publish with the policy ALL, and return the call, whose message is stored at `offset` but not acked."""
-    request = api_pb2.PublishRequest(stream=stream, value=value, ackPolicy=api_pb2.ALL)
+def unacked(api: Api, stream: str, value: bytes, offset: int, policy: Any = api_pb2.ALL) -> Any:
+    """Publish with an ack policy, and return the call, whose message is stored at `offset` but not acked."""
+    request = api_pb2.PublishRequest(stream=stream, value=value, ackPolicy=policy)
     call = api.Publish.future(request, timeout=TIMEOUT)
     until(lambda: partition_metadata(api, stream).newestOffset == offset)
     time.sleep(NOTHING_SECONDS)

@@ -94,7 +94,10 @@ STREAMS = _area(
         "Replication factor",
         "1.0",
         "A factor above the number of servers fails with `INVALID_ARGUMENT`. A factor of -1 puts a replica "
-        "on every server, and 0 means one replica.",
+        "on every server.",
+        "",
+        "A factor of 0 means [three replicas](../operations/cluster.md#three-copies), or as many as there "
+        "are servers until more join, whereas the original creates one replica.",
     ),
     (
         "Replica placement by load",
@@ -169,10 +172,11 @@ STREAMS = _area(
     (
         "Minimum ISR",
         "1.0, per stream 1.3",
-        "With too few in-sync replicas (ISR), a publish is acked under the policy `LEADER`, but not under "
-        "`ALL`. Subscribers receive nothing new.",
+        "With too few in-sync replicas (ISR), a publish is not acked, and subscribers receive nothing new.",
         "",
-        "A minimum above the number of replicas is lowered to that number, whereas the original then "
+        "The policy `LEADER` waits for the commit too, and from three replicas on, the minimum is at least a "
+        "majority. A stream with the durability `standard` behaves like the original in both respects. A "
+        "minimum above the number of replicas is lowered to that number, whereas the original then "
         "commits nothing.",
     ),
     (
@@ -204,8 +208,9 @@ RETENTION = _area(
         "A stream with one message per segment loses its oldest messages once it exceeds its limit. The "
         "test tries each of the three limits.",
         "",
-        "A limit on messages or bytes also makes segments smaller, and is applied as soon as a segment is "
-        "full.",
+        "A stream has no age limit unless it or the configuration sets one, whereas the original's default "
+        "is seven days. A limit on messages or bytes also makes segments smaller, and is applied as soon as "
+        "a segment is full.",
     ),
     (
         "Segment size and age",
@@ -267,7 +272,7 @@ PUBLISHING = _area(
         "Messages with the policy `LEADER` or `ALL` are acked. Messages with `NONE` are stored without an "
         "ack.",
         "",
-        'The row "Minimum ISR" shows how `LEADER` and `ALL` differ.',
+        "`LEADER` works like `ALL`, unless the stream has the durability `standard`.",
     ),
     (
         "Publish to subject",
@@ -597,14 +602,14 @@ SEVERAL = _area(
     (
         "Replication factor of several servers",
         "1.0",
-        "On three servers, a factor of 2 gives two replicas and -1 gives three. A factor of 4 fails with "
-        "`INVALID_ARGUMENT`.",
+        "On three servers, a factor of 2 gives two replicas, and 0 and -1 give three. A factor of 4 fails "
+        "with `INVALID_ARGUMENT`.",
     ),
     (
         "Minimum ISR of several servers",
         "1.0, per stream 1.3",
-        "While a stream that requires three in-sync replicas has only two, a publish is acked under "
-        "`LEADER`, but not under `ALL`. Subscribers receive nothing new until the missing follower is back.",
+        "While a stream that requires three in-sync replicas has only two, a publish is not acked. "
+        "Subscribers receive nothing new until the missing follower is back.",
     ),
     (
         "Ack policies of several servers",

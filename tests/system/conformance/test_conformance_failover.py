@@ -132,7 +132,7 @@ def outage(tmp_path_factory):
         seen.during = settled(api, 2)
 
         waiting = unacked(strict, seen.strict, b"1", 1)
-        seen.leader_ack = publish(strict, seen.strict, b"2", ackPolicy=api_pb2.LEADER)
+        waiting_for_leader = unacked(strict, seen.strict, b"2", 2, api_pb2.LEADER)
         behind_the_first = {"startPosition": api_pb2.OFFSET, "startOffset": 1}
         seen.strict_is_silent = delivers_nothing(strict, seen.strict, behind_the_first)
         seen.created = [create(Api(server)) for server in others]
@@ -141,6 +141,7 @@ def outage(tmp_path_factory):
 
         victim.start()
         seen.strict_ack = waiting.result().ack
+        seen.leader_ack = waiting_for_leader.result().ack
         seen.strict_values = values(follow(strict, seen.strict, 3))
         seen.after = settled(api, 3)
     return seen

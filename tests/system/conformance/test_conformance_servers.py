@@ -153,8 +153,9 @@ def test_replication_factor_of_several_servers(three):
     api = Api(three[1])
     (two,) = partitions(api, create(api, replicationFactor=2))
     assert len(two.replicas) == len(set(two.replicas)) == 2
-    (everywhere,) = partitions(api, create(api, replicationFactor=-1))
-    assert sorted(everywhere.replicas) == sorted(everywhere.isr) == MEMBERS
+    for factor in (0, -1):
+        (everywhere,) = partitions(api, create(api, replicationFactor=factor))
+        assert sorted(everywhere.replicas) == sorted(everywhere.isr) == MEMBERS
     with refused(INVALID):
         create(api, replicationFactor=4)
 

@@ -356,9 +356,10 @@ def test_minimum_isr(start, tmp_path):
     server, api = start({"clustering.min.insync.replicas": 2})
     name = create_uncommitted(server, tmp_path / "follower")
     running = subscribe(api, name, startPosition=api_pb2.EARLIEST)
-    assert publish(api, name, b"0").offset == 0
-    with refused(EXPIRED):
-        publish(api, name, b"1", ackPolicy=api_pb2.ALL, timeout=NOTHING_SECONDS)
+    for policy in (api_pb2.LEADER, api_pb2.ALL):
+        with refused(EXPIRED):
+            publish(api, name, ackPolicy=policy, timeout=NOTHING_SECONDS)
+    Operator(server).EditStream(stream=name, settings={"durability": "standard"})
     last = publish(api, name, b"2").offset
     partition = partition_metadata(api, name)
     assert (partition.highWatermark, partition.newestOffset) == (-1, last)

@@ -26,6 +26,7 @@ from conformance_calls import (
     subscribe_reverse,
     take,
     until,
+    unacked,
     values,
 )
 from lonely_leader import create_uncommitted
@@ -174,7 +175,8 @@ def test_stop_positions(api, log):
 def test_only_committed_messages(start, tmp_path):
     server, api = start()
     name = create_uncommitted(server, tmp_path / "follower")
-    fill(api, name, 3)
+    for offset in range(3):
+        unacked(api, name, b"x", offset).cancel()
     partition = partition_metadata(api, name)
     assert (partition.highWatermark, partition.newestOffset) == (-1, 2)
     starts = [

@@ -63,6 +63,7 @@ from liftbridge.broker.status.stream_readers import DescribeReadersHandler
 from liftbridge.broker.status.unattended import UnattendedWorkCollector, of_groups, of_queues
 from liftbridge.broker.stream_admin.creation import StreamCreator
 from liftbridge.broker.stream_admin.editing import StreamEditor
+from liftbridge.broker.stream_admin.former_age_limit import FormerAgeLimit
 from liftbridge.broker.stream_admin.purging import StreamPurger
 from liftbridge.broker.stream_info.describer import StreamDescriber
 from liftbridge.broker.stream_info.lookup import PartitionLookup
@@ -191,6 +192,9 @@ class ApiService(BaseServerService):
         guard = None if authorizer is None else self._callers.guard(authorizer.admit)
         self._queues = QueueManager(services, self.tasks, self._erasing)
         queue_admin = QueueAdmin(self._queues)
+        age_limits = FormerAgeLimit(config.streams, controller, self._describer, queue_admin)
+        self._cluster_service.upgrade.before_finish(age_limits.store)
+        self.tasks.start_soon(retrying, "upgrade", age_limits.run)
         workers = WorkerHandler(self._queues, authorizer, services[QuotaService], forwarder)
         creator = StreamCreator(services, queue_admin)
         clients = self._client_servicer(cursors, group_starts, creator, responses, forwarder, guard)

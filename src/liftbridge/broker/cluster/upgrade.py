@@ -27,7 +27,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -108,12 +108,19 @@ class UpgradeManager:
             self._progress = replace(self._progress, held=True)
         self._grace_end = trio.current_time() + min(delay, STARTUP_GRACE_SECONDS)
         self._lock = trio.Lock()
+        self._migrate: Callable[[], Awaitable[None]] | None = None
+        self._can_finish = trio.Event()
         controller.before_new_level(self._follow_level)
         requests.serve(UPGRADE, self._answer)
 
     async def open(self) -> None:
         """Store the format version of the level in effect, which also repairs its files."""
         await self._follow_level(self._state.feature_level)
+
+    def before_finish(self, migrate: Callable[[], Awaitable[None]]) -> None:
+        """Set the step that prepares the metadata for the new level. No upgrade finishes without it."""
+        self._migrate = migrate
+        self._can_finish.set()
 
     @property
     def _finished(self) -> bool:
@@ -239,6 +246,9 @@ class UpgradeManager:
 
     async def _seal(self, brokers: Iterable[str], request: UpgradeRequest) -> None:
         """Ask the servers to store the new format version, which rules out a rollback."""
+        await self._can_finish.wait()
+        assert self._migrate is not None
+        await self._migrate()
         for broker in brokers:
             if (await self._request(broker, request)).format_version < request.seal:
                 raise _refusal("the upgrade was not finished, because an operator has just put it on hold")

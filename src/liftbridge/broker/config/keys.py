@@ -65,9 +65,10 @@ class StreamsConfig:
     size, or to 1 MiB if that is larger. 0 or -1 means no limit."""
     retention_max_messages: int = _default("retention_max_messages", 0)
     """Delete a partition's oldest messages beyond this number. 0 or -1 means no limit."""
-    retention_max_age: int = _default("retention_max_age", 168 * HOUR)
+    retention_max_age: int | None = _default("retention_max_age", None)
     """Delete a segment once this much time has passed since its last write. Time when the machine was off
-    counts for at most two minutes per reboot. 0 or -1 means no limit."""
+    counts for at most two minutes per reboot. 0 or -1 means no limit. If it is unset, only `__activity` has a
+    limit, of 7 days."""
     cleaner_interval: int = _default("cleaner_interval", 5 * MINUTE)
     """How often retention is checked. Size and message limits are also checked when a segment is full. A
     stream that overrides only the retention time is checked at least twice per retention period."""
@@ -89,17 +90,18 @@ class StreamsConfig:
     replication_factor_cap: int = _option(values.integer(0, INT32_MAX, "; 0 means no cap"), 0)
     """† For tests and development: a new stream that requests more replicas gets this many instead of an
     error. 0 means no cap."""
-    durability: str = _default("durability", "standard")
-    """† With `replicated`, new streams get at least three replicas and a minimum ISR of 2, and their `LEADER`
-    acks wait for the commit, whatever the client asks for. A stream opts out with its own setting `standard`.
-    Existing streams do not change. Set it on all servers of a cluster of three or more."""
+    durability: str | None = _default("durability", None)
+    """† The durability of new streams that name none. Unset or `replicated`, every ack waits for the commit,
+    which from three replicas on needs a majority. `standard` lets one server ack alone. `replicated` also
+    ignores a replication factor of 1, which some clients send by default."""
     read_cache_max_bytes: int = _option(values.size(), 64 << 20)
     """† Memory for the cache through which a partition's subscribers share reads. 0 disables it."""
     segment_max_bytes: int = _default("segment_max_bytes", 268_435_456)
     """Start a new segment at this size, which is capped at 2147483647. 0 means 1 GiB."""
     segment_max_age: int = _default("segment_max_age", 168 * HOUR)
     """Start a new segment when the current one reaches this age (at least 1s). Unset or 0 means
-    `streams.retention.max.age`. If a stream sets a shorter retention time, that time is used instead."""
+    `streams.retention.max.age`, or 7 days if that is unset too. If a stream sets a shorter retention time,
+    that time is used instead."""
     segment_preallocate_bytes: int = _option(values.size(0, INT32_MAX), 0)
     """† The maximum disk space to preallocate at the end of a segment file. Each step at most doubles the
     file. With 0, space is preallocated only after many small synced writes."""
@@ -223,7 +225,8 @@ class ClusteringConfig:
     rate. While new messages arrive, the backlog gets the capacity that they leave, but at least an eighth of
     this rate. 0 means no limit."""
     min_insync_replicas: int = _default("min_isr", 1, minimum=1)
-    """The minimum number of in-sync replicas needed to commit messages (`minIsr` of a stream)."""
+    """The minimum number of in-sync replicas needed to commit messages (`minIsr` of a stream). From three
+    replicas on, a stream also needs a majority, unless it has the durability `standard`."""
     replication_max_bytes: int = _option(values.size(1, INT32_MAX), 1_048_576)
     """The maximum size of a message with its envelope. Keep it at or below `max_payload` of NATS."""
 

@@ -17,6 +17,7 @@ from liftbridge.broker.config.keys import (
     SECTIONS,
     ClusteringConfig,
     ServerConfig,
+    StreamsConfig,
     TlsConfig,
     all_keys,
     section_fields,
@@ -104,7 +105,9 @@ def _complete(
     clustering = config.clustering
     nats = config.nats
     age = streams.segment_max_age if "streams.segment.max.age" in given else 0
-    age = age or streams.retention_max_age
+    age = age or (
+        StreamsConfig.segment_max_age if streams.retention_max_age is None else streams.retention_max_age
+    )
     streams = replace(
         streams,
         segment_max_age=max(age, SECOND) if age else 0,

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from liftbridge.broker.config.keys import ServerConfig, StreamsConfig
 from liftbridge.core.metadata.model import DurabilitySettings, StreamRecord, StreamSettings
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, records_requests
 from liftbridge.log import LogOptions
 from liftbridge.log.options import MAX_SEGMENT_BYTES
-from liftbridge.protocol.stream_settings import STANDARD
+from liftbridge.protocol.stream_settings import FORMER_MAX_AGE, REPLICATED
 from liftbridge.util.quantities import INT64_MAX, MILLISECOND, SECOND
 
 
@@ -55,7 +55,7 @@ def partition_settings(config: ServerConfig, stream: StreamRecord) -> PartitionS
         check_offsets = server.concurrency_control and not reserved
     wildcard_first = any(subject[:1] in ("*", ">") for subject in stream.subjects)
     return PartitionSettings(
-        log=_log_options(server, own, tombstones=_has_tombstones(server, stream)),
+        log=_log_options(server, stream),
         sync_policy=own.sync_policy or server.sync_policy,
         sync_interval=server.sync_interval,
         sync_bytes=server.sync_bytes,
@@ -103,12 +103,13 @@ def stored_defaults(server: StreamsConfig) -> StreamSettings:
         nats_copies=True,
         nats_zero_suffix=True,
         durability=server.durability,
+        retention_max_age_ms=0 if server.retention_max_age is None else None,  # only during an upgrade
     )
 
 
 def _own(server: StreamsConfig, own: StreamSettings) -> Collection[str]:
     """Return the names of the settings that a user chose for a stream, as opposed to copied defaults."""
-    defaults = stored_defaults(server)
+    defaults = replace(stored_defaults(server), retention_max_age_ms=None)
     return tuple(name for name, value in own.given().items() if value != getattr(defaults, name))
 
 
@@ -127,7 +128,7 @@ def in_effect(stream: StreamRecord, settings: PartitionSettings) -> StreamSettin
         compact_tombstones=log.tombstones,
         auto_pause_time_ms=settings.auto_pause_time // MILLISECOND,
         auto_pause_disable_if_subscribers=settings.auto_pause_disable_if_subscribers,
-        min_isr=stream.guarantees.min_isr,
+        min_isr=stream.guarantees.min_isr_of(stream.fewest_replicas if stream.partitions else 1),
         optimistic_concurrency_control=settings.check_offsets,
         encryption=log.encryption,
         dedup_window_ms=log.dedup_window_ns // MILLISECOND,
@@ -139,7 +140,7 @@ def in_effect(stream: StreamRecord, settings: PartitionSettings) -> StreamSettin
         key_from_subject=stream.settings.key_from_subject or 0,
         compression=log.compression,
         sync_policy=settings.sync_policy,
-        durability=stream.settings.durability or STANDARD,
+        durability=stream.settings.durability or REPLICATED,
     )
 
 
@@ -200,7 +201,16 @@ def _segment_max_age(server: StreamsConfig, own: StreamSettings) -> int:
     return _time(own.segment_max_age_ms, server.segment_max_age)
 
 
-def _log_options(server: StreamsConfig, own: StreamSettings, *, tombstones: bool) -> LogOptions:
+def _max_age(server: StreamsConfig, stream: StreamRecord) -> int:
+    """Return the age limit of a stream. `__activity` grows by itself, so it has one by default."""
+    default = server.retention_max_age
+    if default is None:
+        default = FORMER_MAX_AGE if stream.name in RESERVED_NAMES else 0
+    return _time(stream.settings.retention_max_age_ms, 0 if stream.settings.is_keyed else default)
+
+
+def _log_options(server: StreamsConfig, stream: StreamRecord) -> LogOptions:
+    own = stream.settings
     return LogOptions(
         segment_max_bytes=min(
             _size(own.segment_max_bytes, server.segment_max_bytes) or 1 << 30, MAX_SEGMENT_BYTES
@@ -208,13 +218,13 @@ def _log_options(server: StreamsConfig, own: StreamSettings, *, tombstones: bool
         segment_max_age_ns=_segment_max_age(server, own),
         retention_max_bytes=_size(own.retention_max_bytes, server.retention_max_bytes),
         retention_max_messages=_size(own.retention_max_messages, server.retention_max_messages),
-        retention_max_age_ns=_time(own.retention_max_age_ms, 0 if own.is_keyed else server.retention_max_age),
+        retention_max_age_ns=_max_age(server, stream),
         preallocate_bytes=server.segment_preallocate_bytes,
         compact=server.compact_enabled if own.compact_enabled is None else own.compact_enabled,
         compact_min_dirty_ratio=server.compact_min_dirty_percent / 100,
         compact_min_lag_ns=server.compact_min_lag,
         compact_max_lag_ns=server.compact_max_lag,
-        tombstones=tombstones,
+        tombstones=_has_tombstones(server, stream),
         tombstone_retention_ns=server.compact_tombstone_retention,
         compact_memory_bytes=server.compact_memory_bytes,
         compression=own.compression or server.compression,

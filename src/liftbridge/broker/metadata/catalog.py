@@ -18,12 +18,10 @@ from dataclasses import dataclass, replace
 from liftbridge.broker.metadata.state_machine import Decide
 from liftbridge.core.metadata import durability
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.features import check_in_effect
 from liftbridge.core.metadata.model import DurabilitySettings, MirrorRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation, DeleteStreamOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement, place
 from liftbridge.core.metadata.state import ClusterState, Outcome
-from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.core.metadata.topology import Topology
 from liftbridge.core.metadata.validation import (
     check_create_stream,
@@ -127,8 +125,6 @@ class StreamCatalog:
             replication_factor = min(replication_factor, replication_cap)
 
         def creation(state: ClusterState) -> CreateStreamOperation:
-            if not (is_copy or replication_cap):
-                self._check_durability(state, name, subject, settings)
             operation = self.build_creation(
                 state,
                 name=name,
@@ -139,9 +135,12 @@ class StreamCatalog:
                 settings=settings,
                 stream_id=stream_id,
                 more_subjects=more_subjects,
+                grows=is_copy,
             )
             operation = replace(operation, mirror=mirror)
-            defaults = replace(self._config.stream_defaults, nats_copies=None, durability=None)
+            defaults = replace(
+                self._config.stream_defaults, nats_copies=None, durability=None, retention_max_age_ms=None
+            )
             if partitions == 1 or is_copy:
                 defaults = replace(defaults, nats_zero_suffix=None)
             for setting, value in defaults.given().items():
@@ -151,39 +150,6 @@ class StreamCatalog:
             return operation
 
         return _stream(await self._change(creation))
-
-    def _durability(self, name: str, subject: str, settings: StreamSettings) -> str | None:
-        source = durability.source_of_dead_letters(self._state.streams, name, subject)
-        default = self._config.stream_defaults.durability
-        return durability.chosen_durability(settings.durability, default, source)
-
-    def _check_durability(
-        self, state: ClusterState, name: str, subject: str, settings: StreamSettings
-    ) -> None:
-        """Refuse a client's new stream if the cluster cannot make it as durable as it has to be."""
-        if self._durability(name, subject, settings) != REPLICATED:
-            return
-        state.check_name_is_free(name)  # programs repeat the creation at every start
-        if settings.is_replicated:
-            feature = "the durability `replicated`"
-            check_in_effect(FeatureLevel.DURABILITY, state.feature_level, state.brokers.values(), feature)
-        if durability.source_of_dead_letters(state.streams, name, subject) is None:
-            members = [each for each in state.brokers.values() if each.state is not BrokerState.REMOVED]
-            staying = sum(not each.removing for each in members)
-            durability.check_servers(name, max(1, staying), len(self.serving_brokers))
-
-    def durability_warnings(self, stream: StreamRecord, requested: StreamSettings) -> list[str]:
-        """Return warnings if a new stream is less durable than its creator or this server has asked for."""
-        return list(durability.shortfalls(stream, self._durability(stream.name, stream.subject, requested)))
-
-    def replicate_internal_stream(self) -> EditStreamOperation | None:
-        """Return the next edit that gives an internal stream the durability that this server requires."""
-        state = self._state
-        if not (self._config.stream_defaults.is_replicated and state.in_effect(FeatureLevel.DURABILITY)):
-            return None
-        for stream in durability.internal_streams_to_replicate(state.streams):
-            return EditStreamOperation(stream.name, stream.stream_id, StreamSettings(durability=REPLICATED))
-        return None
 
     def check_creation(
         self,
@@ -225,21 +191,27 @@ class StreamCatalog:
         settings: StreamSettings,
         stream_id: uuid.UUID | None = None,
         more_subjects: Sequence[str] = (),
+        grows: bool = False,
     ) -> CreateStreamOperation:
         """Return the operation that creates a stream, with its partitions placed on available brokers.
 
-        Every new stream gets its durability here, except the internal ones (`replicate_internal_stream`).
-
-        The arguments are those of `create_stream`, which has checked them. Raises MetadataError:
-        ALREADY_EXISTS, and the errors of `place_partitions`.
+        The arguments are those of `create_stream`, which has checked them. With `grows`, or without a factor,
+        the stream begins with the brokers that there are. Raises MetadataError: ALREADY_EXISTS, and the
+        errors of `place_partitions`.
         """
         if name not in RESERVED_NAMES:
-            settings = replace(settings, durability=self._durability(name, subject, settings))
-        guarantees = durability.guarantees_for(settings, self._config.guarantees_of(settings))
-        if settings.is_replicated:
-            replication_factor = durability.replicas_at_creation(
-                replication_factor, len(self.serving_brokers)
-            )
+            settings = self._with_defaults(state, name, subject, settings)
+        wanted = durability.named_factor(replication_factor, settings.durability)
+        if not wanted and not state.in_effect(FeatureLevel.SAFE_DEFAULTS):
+            settings = replace(settings, durability=settings.durability or REPLICATED)
+        if grows or not wanted:
+            wanted = wanted or durability.REPLICAS
+            replication_factor = min(wanted, max(1, len(self.serving_brokers)))
+        if not state.in_effect(FeatureLevel.SAFE_DEFAULTS):
+            wanted = 0
+        guarantees = durability.guarantees_for(
+            settings, self._config.guarantees_of(settings), state.feature_level
+        )
         if not state.in_effect(FeatureLevel.DURABILITY):
             # Older servers would drop the setting, but they keep the replicas and the minimum ISR.
             settings = replace(settings, durability=None)
@@ -258,7 +230,32 @@ class StreamCatalog:
             partitions=self.place_partitions(state, partitions, replication_factor),
             guarantees=guarantees,
             more_subjects=tuple(more_subjects),
+            wanted_replicas=wanted if wanted > replication_factor else 0,
         )
+
+    def _with_defaults(
+        self, state: ClusterState, name: str, subject: str, settings: StreamSettings
+    ) -> StreamSettings:
+        """Return the settings of a new stream that is not internal, with the defaults that it stores."""
+        defaults = self.stored_defaults
+        if settings.durability is None:
+            source = durability.source_of_dead_letters(state.streams, name, subject)
+            settings = replace(settings, durability=(source.settings if source else defaults).durability)
+        if settings.retention_max_age_ms is None:
+            settings = replace(settings, retention_max_age_ms=defaults.retention_max_age_ms)
+        return settings
+
+    @property
+    def stored_defaults(self) -> StreamSettings:
+        """The defaults that a stream stores when it is created, or when a setting is reset.
+
+        Until the upgrade from 0.9.0 is finished, a stream without an age limit of its own is one that has
+        had the former default (`stream_admin/former_age_limit.py`), so "no limit" has to be stored.
+        """
+        defaults = self._config.stream_defaults
+        if self._state.in_effect(FeatureLevel.SAFE_DEFAULTS):
+            return replace(defaults, retention_max_age_ms=None)
+        return defaults
 
     def place_partitions(
         self,

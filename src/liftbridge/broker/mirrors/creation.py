@@ -128,9 +128,6 @@ class MirrorCreator:
             if request.dry_run:
                 return response
             stream = await self._create(definition)
-            response.warnings.extend(
-                self._controller.catalog.durability_warnings(stream, definition.settings)
-            )
         assert stream is not None
         response.partitions = len(stream.partitions)
         response.subject = stream.subject
@@ -177,13 +174,11 @@ class MirrorCreator:
             own_subject = moved_subject(description, name, self._controller.namespace) or own_subject
         own = {*overrides.given(), *([OWN_SUBJECTS] if own_subject else [])}
         followed = MirrorSyncState(subjects, frozenset(own), all_state=description.has_all_state)
-        # Count servers that are down too, so that an outage does not permanently reduce the replica count.
-        servers = self._controller.catalog.planned_broker_count
         return _MirrorDefinition(
             name,
             (own_subject,) if own_subject else subjects,
             definition.group,
-            replicas or min(definition.replicationFactor, servers),
+            replicas or definition.replicationFactor,
             definition.partitions,
             self.carried(description, overrides),
             MirrorRecord(source, description.name, description.created, followed=followed),

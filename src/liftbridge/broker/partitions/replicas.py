@@ -53,7 +53,7 @@ from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_key
-from liftbridge.core.metadata.operations import DeleteStreamOperation, Operation
+from liftbridge.core.metadata.operations import DeleteStreamOperation, FinishUpgradeOperation, Operation
 from liftbridge.core.metadata.replicas import ClusterOperationResult
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.net.nats.backlog import Traffic
@@ -261,6 +261,8 @@ class ReplicaManager:
             self._on_stream_changed(outcome)
         elif isinstance(operation, RegisterBrokerOperation) and operation.broker == self._broker:
             self.on_restored()  # this broker may lead and follow now
+        elif isinstance(operation, FinishUpgradeOperation):
+            self.on_restored()  # the new level may have changed the guarantees of every stream
         elif isinstance(outcome, ClusterOperationResult):
             changed: defaultdict[uuid.UUID, set[int]] = defaultdict(set)
             for result in outcome.results:
@@ -383,6 +385,7 @@ class ReplicaManager:
                 )
                 if (
                     stream.settings != before.settings
+                    or stream.guarantees != before.guarantees
                     or stream.key_fence != before.key_fence
                     or stream.partition_subjects(0) != before.partition_subjects(0)
                 ):

@@ -180,7 +180,8 @@ class DeadLetterStore:
                 state,
                 name=name,
                 subject=dead_letter_subject(controller.namespace, of.stream_id),
-                replication_factor=min(of.replication_factor, len(controller.catalog.serving_brokers) or 1),
+                replication_factor=of.replication_factor,
+                grows=True,
                 partitions=1,
                 settings=StreamSettings(
                     compact_enabled=False,

@@ -178,7 +178,7 @@ class RestoreHandler:
             )
         return cluster_pb2.PlanRestoreResponse(
             definition=definition.SerializeToString(),
-            replication_factor=self._replication_factor(definition),
+            replication_factor=definition.replicationFactor,
             max_request_bytes=self._config.limits.request_max_bytes,
             takes_ordered_queues=True,
             orders_requests=self._controller.state.in_effect(FeatureLevel.ORDERED_RESTORE),
@@ -196,9 +196,6 @@ class RestoreHandler:
             is_copy=True,
         )
 
-    def _replication_factor(self, definition: api_pb2.CreateStreamRequest) -> int:
-        return min(definition.replicationFactor, max(1, len(self._controller.catalog.serving_brokers)))
-
     async def begin(self, definition: bytes, restore_id: bytes = b"") -> cluster_pb2.BeginRestoreResponse:
         """Create an empty, read-only stream for a restore.
 
@@ -211,7 +208,6 @@ class RestoreHandler:
             raise invalid(f"the definition of the stream is not a CreateStreamRequest: {error}") from error
         stream = await self._create_empty(request, restore_id)
         warnings = warn_about_overlap(self._replicas, stream)
-        warnings += self._controller.catalog.durability_warnings(stream, settings_of_request(request))
         return cluster_pb2.BeginRestoreResponse(
             replication_factor=stream.replication_factor, warnings=warnings
         )
@@ -220,7 +216,6 @@ class RestoreHandler:
         self._check(request)
         ids = stream_ids(restore_id)
         await self._controller.refresh()
-        replicas = self._replication_factor(request)
         existing = self._controller.state.streams.get(request.name)
         if existing is not None and restore_id and is_unfinished(existing):
             if existing.stream_id in ids:
@@ -235,7 +230,7 @@ class RestoreHandler:
                     subject=subjects[0],
                     more_subjects=subjects[1:],
                     group=request.group,
-                    replication_factor=replicas,
+                    replication_factor=request.replicationFactor,
                     partitions=request.partitions,
                     settings=settings_of_request(request),
                     stream_id=stream_id,

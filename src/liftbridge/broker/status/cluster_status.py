@@ -26,7 +26,7 @@ from liftbridge.broker.stream_info.problems import ELECTION_WAITS, MAX_LISTED, p
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.partition_problems import PartitionProblem, with_problems
-from liftbridge.core.metadata.placement_risks import durability_risks, placement_risks
+from liftbridge.core.metadata.placement_risks import placement_risks
 from liftbridge.core.metadata.removal import hindrance
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import cluster_pb2
@@ -132,7 +132,7 @@ async def describe_cluster(
                 broker=controller.broker,
             )
     _describe_problems(response, state, health, controller.broker)
-    _describe_risks(response, state, brokers, health)
+    _describe_risks(response, state, brokers)
     response.risks.extend(unattended)
     return response
 
@@ -147,17 +147,10 @@ def _is_relevant(problem: cluster_pb2.Problem, state: ClusterState, silent: Coll
 
 
 def _describe_risks(
-    response: cluster_pb2.StatusResponse,
-    state: ClusterState,
-    brokers: list[RegisteredBroker],
-    health: Mapping[str, cluster_pb2.BrokerHealth],
+    response: cluster_pb2.StatusResponse, state: ClusterState, brokers: list[RegisteredBroker]
 ) -> None:
     voters = [each.id for each in response.brokers if each.votes]
-    defaults = {broker: report.durability for broker, report in health.items()}
-    for risk in (
-        *placement_risks(state.streams.values(), brokers, voters),
-        *durability_risks(state.streams, defaults),
-    ):
+    for risk in placement_risks(state.streams.values(), brokers, voters):
         entry = response.risks.add(cause=risk.cause, reason=risk.reason, advice=risk.advice)
         for stream, partition in risk.partitions[:MAX_LISTED]:
             entry.partitions.add(stream=stream, partition=partition)

@@ -64,7 +64,6 @@ class HealthReportCollector:
     async def _own_health(self, _: None) -> cluster_pb2.BrokerHealth:
         health = cluster_pb2.BrokerHealth(
             version=__version__,
-            durability=self._services.config.streams.durability,
             disk=self._services[StorageService].space.describe(),
         )
         health.notices.extend(self._readiness.zero_subject_warnings(self._state.streams.values()))

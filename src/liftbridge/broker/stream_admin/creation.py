@@ -13,11 +13,7 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.broker.stream_info.warnings import (
-    warn_about_overlap,
-    warn_about_replicas,
-    warn_about_retention,
-)
+from liftbridge.broker.stream_info.warnings import warn_about_overlap, warn_about_retention
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import StreamRecord, settings_of_request, subjects_of_request
 from liftbridge.core.metadata.operations import AddPartitionsOperation
@@ -51,7 +47,6 @@ class StreamCreator:
             raise rpc_error(Reason.RESOURCE_EXHAUSTED, lack)
         subject, *more_subjects = subjects_of_request(request)
         settings = settings_of_request(request)
-        cap = self._config.streams.replication_factor_cap
         stream = await self._controller.catalog.create_stream(
             name=request.name,
             subject=subject,
@@ -60,7 +55,7 @@ class StreamCreator:
             replication_factor=request.replicationFactor,
             partitions=request.partitions,
             settings=settings,
-            replication_cap=cap,
+            replication_cap=self._config.streams.replication_factor_cap,
         )
         if with_comma := [subject for subject in stream.subjects if "," in subject]:
             logger.warning(
@@ -69,9 +64,6 @@ class StreamCreator:
                 shown(with_comma[0]),
             )
         warnings = warn_about_overlap(self._replicas, stream) + warn_about_retention(self._config, stream)
-        warnings += warn_about_replicas(self._controller.state, stream)
-        if not cap:
-            warnings += self._controller.catalog.durability_warnings(stream, settings)
         with trio.move_on_after(LEADER_TIMEOUT):
             warnings += await self._readiness.wait(stream)
         return api_pb2.CreateStreamResponse(warnings=warnings, replicated=stream.settings.is_replicated)

@@ -12,7 +12,7 @@ from functools import partial
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
+from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.keys.keying import StreamKeying
 from liftbridge.broker.partitions.maintenance.service import MaintenanceService
@@ -24,7 +24,6 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.stream_info.settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.broker.stream_info.warnings import (
     warn_about_overlap,
-    warn_about_replicas,
     warn_about_retention,
 )
 from liftbridge.core.metadata import durability
@@ -71,7 +70,7 @@ class StreamEditor:
         removed = tuple(request.remove_subjects)
         settings = requested_settings(request.settings)
         reset = requested_resets(request.reset)
-        defaults = stored_defaults(self._config.streams).given()
+        defaults = self._controller.catalog.stored_defaults.given()
         stored = {name: defaults[name] for name in reset if name in defaults and name not in settings.given()}
         settings = replace(settings, **stored)
         reset = tuple(name for name in reset if name not in stored)
@@ -114,8 +113,6 @@ class StreamEditor:
         may_overlap = added or settings.nats_acks or settings.nats_zero_suffix or "nats_acks" in reset
         if may_overlap or settings.nats_copies is False:
             warnings += warn_about_overlap(self._replicas, stream)
-        if settings.keyed:
-            warnings += warn_about_replicas(self._controller.state, stream)
         if any(
             name.startswith(("retention_", "compact_enabled", "keyed"))
             for name in (*settings.given(), *reset)

@@ -8,10 +8,7 @@ from datetime import timedelta
 from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.partitions.replicas import ReplicaManager
-from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import StreamRecord
-from liftbridge.core.metadata.placement_risks import has_single_copy
-from liftbridge.core.metadata.state import ClusterState
 from liftbridge.log import LogOptions
 from liftbridge.util.formatting import duration_text
 
@@ -62,15 +59,4 @@ def _warn_about_inherited_limits(stream: StreamRecord, log: LogOptions) -> list[
         f"keyed stream {stream.name!r} inherits the server's {' and '.join(remedies)}, so its keys will lose "
         f"their oldest messages; `liftbridge stream edit {stream.name} {' '.join(remedies.values())}` keeps "
         "them"
-    ]
-
-
-def warn_about_replicas(state: ClusterState, stream: StreamRecord) -> list[str]:
-    """Return a warning if a keyed stream has one replica, although the cluster has several servers."""
-    servers = sum(broker.state is not BrokerState.REMOVED for broker in state.brokers.values())
-    if servers < 2 or not (stream.settings.is_keyed and has_single_copy(stream)):
-        return []
-    return [
-        f"keyed stream {stream.name!r} has one replica, and will not survive the loss of a server; "
-        f"`liftbridge cluster replicas {stream.name} {min(servers, 3)}` adds more"
     ]

@@ -172,7 +172,6 @@ def _welcome_cluster(options: argparse.Namespace, members: Sequence[SupervisedSe
     _start_console(options, [f"127.0.0.1:{member.port}" for member in members])
     liftbridge = _program()
     server = "" if members[0].port == 9292 else f" --server 127.0.0.1:{members[0].port}"
-    replicas = f"--replication-factor {len(members)} --min-isr 2"
     pids = [member.process.pid for member in members]
     served = "\n".join(
         f"    {member.name}  127.0.0.1:{member.port}  process {pid}"
@@ -186,7 +185,7 @@ liftbridge is up, {len(members)} servers of one cluster
     data     {options.data_dir}
 
 Try, in another terminal:
-    {liftbridge} stream create greetings --subject hello.world {replicas}{server}
+    {liftbridge} stream create greetings --subject hello.world{server}
     {liftbridge} publish hello.world 'Good morning' --ack all{server}
     {liftbridge} subscribe greetings{server}
     {liftbridge} cluster status{server}

@@ -146,9 +146,10 @@ def _add_create(create: argparse.ArgumentParser) -> None:
     create.add_argument(
         "--replication-factor",
         type=integer(-1),
+        default=0,
         metavar="N",
-        help="replicas of each partition, or -1 for one on every server (default: 1, or 3 with the "
-        "durability replicated)",
+        help="replicas of each partition, or -1 for one on every server (default: 3, or as many as "
+        "there are servers until more join)",
     )
     create.add_argument("--group", default="", help="load-balance group (NATS queue group)")
     create.add_argument(
@@ -170,7 +171,7 @@ async def _create(options: argparse.Namespace, client: lc.Client, output: Comman
         options.name,
         subjects,
         partitions=options.partitions,
-        replication_factor=1 if options.replication_factor is None else options.replication_factor,
+        replication_factor=options.replication_factor,
         group=options.group,
         exist_ok=options.if_not_exists,
         **{name: getattr(options, name) for name in CREATABLE},
@@ -201,7 +202,7 @@ async def _raised_values(options: argparse.Namespace, client: lc.Client) -> list
     """
     raised = []
     with suppress(lc.LiftbridgeError):  # the stream exists now, even if the login may not describe it
-        if options.replication_factor in (1, 2):
+        if options.replication_factor == 1:
             replicas = len((await client.stream(options.name)).partitions[0].replicas)
             if replicas > options.replication_factor:
                 raised.append(f"{replicas} replicas instead of {options.replication_factor}")

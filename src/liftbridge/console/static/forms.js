@@ -24,7 +24,7 @@ function filled(values) {
 }
 
 export function CreateStream({ session, onClose, onDone }) {
-  const [given, setGiven] = useState({ name: "", subject: "", partitions: "1", replicas: "1" });
+  const [given, setGiven] = useState({ name: "", subject: "", partitions: "1", replicas: "" });
   const [settings, setSettings] = useState({});
   const set = (name) => (value) => setGiven((old) => ({ ...old, [name]: value }));
   return html`<${Change} title="New stream" action="create-stream" given=${{ ...given, settings: filled(settings) }}
@@ -34,7 +34,7 @@ export function CreateStream({ session, onClose, onDone }) {
       <${Input} value=${given.subject} onValue=${set("subject")} placeholder=${given.name || "the name"} /></${Field}>
     <div class="fields">
       <${Field} label="Partitions"><${Input} value=${given.partitions} onValue=${set("partitions")} inputmode="numeric" /></${Field}>
-      <${Field} label="Replicas"><${Input} value=${given.replicas} onValue=${set("replicas")} inputmode="numeric" /></${Field}>
+      <${Field} label="Replicas"><${Input} value=${given.replicas} onValue=${set("replicas")} placeholder="3, as servers allow" inputmode="numeric" /></${Field}>
     </div>
     <details><summary>Settings</summary>
       <${SettingFields} settings=${session.settings} values=${settings} onChange=${(name, value) => setSettings((old) => ({ ...old, [name]: value }))} />

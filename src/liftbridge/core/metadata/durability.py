@@ -1,43 +1,82 @@
-"""Decides how many copies a stream has at least: the setting `durability`, and the replicas of dead letters.
+"""Decides how many copies a stream has, and how many of them must have a message before it is acked.
 
-A stream with the durability `replicated` has three replicas or more and a minimum ISR of 2 or more, and its
-LEADER acks wait for the commit. A stream stores the setting when it is created, so it means the same on every
-server, whatever their configurations say later. A stream that stores none is `standard`.
+Every stream is replicated unless it has the durability `standard`. Its acks wait for the commit, and from
+three replicas on, a commit needs a majority. A stream that names no replication factor gets three replicas.
+
+Below `FeatureLevel.SAFE_DEFAULTS`, the metadata has neither a majority nor a wanted number of replicas.
+There, the stored durability `replicated` stands for three replicas and a minimum ISR of 2, as in release
+0.9.0. Finishing the upgrade converts all streams (`upgraded`).
 
 Invariants:
 - The state machine applies `guarantees_for` to each creation and edit, so no proposer can give a replicated
-  stream a minimum ISR of 1.
-- The controller adds replicas to a stream that has fewer than `least_replicas`, and an operator cannot remove
-  any below that number (`moves.py`).
-- A client's new stream is refused rather than created with a single copy. Copies and dead letters must not
-  wait for more servers, so they begin with the servers that there are.
-- Nobody can edit an internal stream, so the controller makes it replicated once it has enough replicas.
+  stream less than a majority.
+- A stream is never refused for a lack of servers unless it names a factor. It begins with the servers that
+  there are, and the controller adds the `missing_replicas` later (`moves.py`).
+- A replica is eligible to lead (`elr`) only while nothing can be committed without it. A lower minimum ISR
+  therefore ends its eligibility if the ISR can then commit.
 
 Tests: tests/core/metadata/test_durability.py, tests/virtual/test_virtual_durability.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
-from liftbridge.core.metadata.model import DurabilitySettings, StreamRecord, StreamSettings
+from liftbridge.core.metadata.elections import set_isr
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.validation import dead_letter_namespace
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
-from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, RESERVED_NAMES
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import REPLICATED
-from liftbridge.util.formatting import counted
 
 REPLICAS = 3
-MIN_ISR = 2
 
 
-def guarantees_for(settings: StreamSettings, guarantees: DurabilitySettings) -> DurabilitySettings:
-    """Return `guarantees` with the minimum ISR that the durability in `settings` requires."""
-    if settings.is_replicated and guarantees.min_isr < MIN_ISR:
-        return replace(guarantees, min_isr=MIN_ISR)
+# -- commits ---------------------------------------------------------------------------------------------
+
+
+def guarantees_for(
+    settings: StreamSettings, guarantees: DurabilitySettings, level: int
+) -> DurabilitySettings:
+    """Return `guarantees` with what the durability in `settings` requires at a feature level."""
+    if level >= FeatureLevel.SAFE_DEFAULTS:
+        return replace(guarantees, majority=settings.is_replicated)
+    if settings.durability == REPLICATED:
+        return replace(guarantees, min_isr=max(guarantees.min_isr, 2))
     return guarantees
+
+
+def with_guarantees(index: int, stream: StreamRecord, guarantees: DurabilitySettings) -> StreamRecord:
+    """Return the stream after the operation at `index` has changed its guarantees."""
+
+    def adjusted(partition: PartitionRecord) -> PartitionRecord:
+        after = set_isr(partition, partition.isr, guarantees)
+        return partition if after == partition else after._replace(epoch=index)
+
+    return replace(stream, guarantees=guarantees, partitions=tuple(map(adjusted, stream.partitions)))
+
+
+def upgraded(index: int, stream: StreamRecord) -> StreamRecord:
+    """Return a stream after the operation at `index` has put `FeatureLevel.SAFE_DEFAULTS` into effect."""
+    if stream.fewest_replicas < (least := own_least_replicas(stream)):
+        stream = replace(stream, wanted_replicas=max(stream.wanted_replicas, least))
+    guarantees = guarantees_for(stream.settings, stream.guarantees, FeatureLevel.SAFE_DEFAULTS)
+    return with_guarantees(index, stream, guarantees)
+
+
+def check_edit(stream: StreamRecord, changes: StreamSettings) -> None:
+    """Raise INVALID_ARGUMENT if an edit asks for a minimum ISR that the durability would overrule."""
+    is_replicated = (changes if changes.durability else stream.settings).is_replicated
+    least = DurabilitySettings(majority=is_replicated).min_isr_of(stream.fewest_replicas)
+    if changes.min_isr and changes.min_isr < least:
+        raise invalid(
+            f"minIsr {changes.min_isr} is too low for stream {stream.name!r}, which needs {least} of its "
+            f"{stream.fewest_replicas} replicas; to accept fewer copies of a message, also give "
+            "`--durability standard`"
+        )
 
 
 # -- dead letters ----------------------------------------------------------------------------------------
@@ -61,53 +100,33 @@ def dead_letters_of(streams: Mapping[str, StreamRecord], name: str) -> StreamRec
 # -- replicas --------------------------------------------------------------------------------------------
 
 
-def least_replicas(streams: Mapping[str, StreamRecord], stream: StreamRecord) -> int:
-    """Return the number of replicas that each partition of a stream has once there are enough servers."""
-    source = source_of_dead_letters(streams, stream.name, stream.subject)
-    return max(REPLICAS if stream.settings.is_replicated else 1, source.replication_factor if source else 1)
+def named_factor(requested: int, durability: str | None) -> int:
+    """Return the replication factor that a request has chosen, or 0 for none.
+
+    Some clients send a factor of 1 when their user has chosen none. It therefore does not count if the
+    request or the server's configuration names the durability `replicated`.
+    """
+    return 0 if requested == 1 and durability == REPLICATED else requested
+
+
+def own_least_replicas(stream: StreamRecord) -> int:
+    """Return the number of replicas that a stream's durability stands for until the upgrade is finished."""
+    return REPLICAS if stream.settings.durability == REPLICATED and not stream.guarantees.majority else 1
 
 
 def missing_replicas(streams: Mapping[str, StreamRecord]) -> dict[str, int]:
     """Return the number of replicas to grow to, by the name of each stream that has too few."""
     wanted = {}
     for name, stream in streams.items():
-        least = least_replicas(streams, stream)
+        source = source_of_dead_letters(streams, name, stream.subject)
+        least = max(own_least_replicas(stream), source.replication_factor if source else 1)
         if stream.wanted_replicas or (least > 1 and stream.fewest_replicas < least):
             wanted[name] = max(least, stream.wanted_replicas)
     return wanted
 
 
-def replicas_at_creation(requested: int, serving: int) -> int:
-    """Return the replication factor of a new replicated stream, given the brokers that accept replicas.
-
-    Larger factors, -1 for all brokers and invalid ones remain for `resolve_replication_factor`.
-    """
-    return min(REPLICAS, serving) if 0 <= requested <= REPLICAS else requested
-
-
-def check_servers(name: str, members: int, serving: int) -> None:
-    """Raise FAILED_PRECONDITION if a new stream could not be replicated as its durability promises.
-
-    `members` counts the brokers of the cluster, and `serving` those that accept replicas now. Two of them are
-    enough, so that streams can be created during a rolling restart. The third replica is added afterwards.
-    """
-    if members < REPLICAS:
-        cause = f"needs {REPLICAS} servers, and the cluster has {members}; add servers"
-    elif serving < MIN_ISR:
-        cause = f"needs {MIN_ISR} servers that are neither down nor drained; start them or end their drains"
-    else:
-        return
-    raise MetadataError(
-        Reason.FAILED_PRECONDITION,
-        f"stream {name!r} was not created, because the durability `replicated` {cause}, or create the "
-        "stream with `--durability standard`",
-    )
-
-
 def check_shrinking(streams: Mapping[str, StreamRecord], stream: StreamRecord, replicas: int) -> None:
-    """Raise FAILED_PRECONDITION if a stream may not shrink to this number of replicas."""
-    if replicas >= least_replicas(streams, stream):
-        return
+    """Raise FAILED_PRECONDITION if the controller would undo a change to this number of replicas."""
     source = source_of_dead_letters(streams, stream.name, stream.subject)
     if source is not None and replicas < source.replication_factor:
         text = (
@@ -115,70 +134,11 @@ def check_shrinking(streams: Mapping[str, StreamRecord], stream: StreamRecord, r
             f"{source.replication_factor} replicas; `liftbridge cluster replicas {source.name} {replicas}` "
             "changes both"
         )
-    else:
+    elif replicas < own_least_replicas(stream):
         text = (
-            f"stream {stream.name!r} has the durability `replicated`, which keeps {REPLICAS} replicas; to "
-            f"have fewer, first run `liftbridge stream edit {stream.name} --durability standard`"
+            f"stream {stream.name!r} keeps {REPLICAS} replicas while the upgrade of the cluster is not "
+            "finished; first run `liftbridge cluster upgrade finish`"
         )
+    else:
+        return
     raise MetadataError(Reason.FAILED_PRECONDITION, text)
-
-
-# -- settings --------------------------------------------------------------------------------------------
-
-
-def chosen_durability(requested: str | None, default: str | None, source: StreamRecord | None) -> str | None:
-    """Return the durability that a new stream stores. `source` is the stream whose dead letters it holds.
-
-    `standard` is stored only as an explicit opt-out, which backups and mirrors then keep.
-    """
-    if requested is not None:
-        return requested
-    if source is not None:
-        return source.settings.durability
-    return REPLICATED if default == REPLICATED else None
-
-
-def internal_streams_to_replicate(streams: Mapping[str, StreamRecord]) -> list[StreamRecord]:
-    """Return the internal streams that a controller with the durability `replicated` has yet to edit.
-
-    One with fewer replicas stays as it is, because a minimum ISR of 2 would stop it during every restart.
-    """
-    internal = filter(None, map(streams.get, sorted(RESERVED_NAMES)))
-    return [each for each in internal if not each.settings.is_replicated and each.fewest_replicas >= REPLICAS]
-
-
-def check_edit(stream: StreamRecord, changes: StreamSettings) -> None:
-    """Raise INVALID_ARGUMENT if an edit would leave a stream replicated in name only."""
-    if (changes.durability or stream.settings.durability) != REPLICATED:
-        return
-    if changes.min_isr is not None and 0 < changes.min_isr < MIN_ISR:
-        raise invalid(
-            f"minIsr {changes.min_isr} is too low for stream {stream.name!r}, whose durability `replicated` "
-            f"needs {MIN_ISR}; to accept a single copy of a message, also give `--durability standard`"
-        )
-    if not stream.settings.is_replicated and stream.fewest_replicas < REPLICAS:
-        raise invalid(
-            f"the durability `replicated` needs {REPLICAS} replicas, and stream {stream.name!r} has "
-            f"{stream.fewest_replicas}; add replicas first with "
-            f"`liftbridge cluster replicas {stream.name} {REPLICAS}`"
-        )
-
-
-def shortfalls(stream: StreamRecord, chosen: str | None) -> Iterator[str]:
-    """Yield a warning for each part of the durability `chosen` that a new stream does not have yet."""
-    if chosen != REPLICATED:
-        return
-    is_short = stream.fewest_replicas < REPLICAS
-    replicas = counted(stream.fewest_replicas, "replica")
-    if not stream.settings.is_replicated:
-        growth = f"`liftbridge cluster replicas {stream.name} {REPLICAS}` and " if is_short else ""
-        yield (
-            f"stream {stream.name!r} has {replicas}, but its LEADER acks do not wait for the commit, because "
-            "the upgrade of the cluster is not finished; publish with the ack policy ALL, and after the "
-            f"upgrade run {growth}`liftbridge stream edit {stream.name} --durability replicated`"
-        )
-    elif is_short:
-        yield (
-            f"stream {stream.name!r} has {replicas}, because too few servers accept replicas; it grows to "
-            f"{REPLICAS} as soon as more do"
-        )

@@ -105,7 +105,7 @@ def set_isr(
     While the ISR is smaller than `min_isr`, replicas that leave it become eligible, and stay eligible.
     """
     isr = tuple(broker for broker in partition.replicas if broker in members)
-    if len(isr) >= guarantees.min_isr:
+    if len(isr) >= partition.min_isr(guarantees):
         return partition._replace(isr=isr, elr=(), last_known=())
     eligible = {*partition.elr, *partition.isr} - set(isr)
     return partition._replace(
@@ -205,7 +205,7 @@ def remove_from_isr(
     changed = set_isr(partition, _others(partition.isr, broker), guarantees)
     if loss is not ReplicaDataLoss.NONE:
         last_known = _others(changed.last_known, broker)
-        if loss is ReplicaDataLoss.UNSYNCED and len(changed.isr) < guarantees.min_isr:
+        if loss is ReplicaDataLoss.UNSYNCED and len(changed.isr) < changed.min_isr(guarantees):
             last_known = (*last_known, broker)
         changed = changed._replace(elr=_others(changed.elr, broker), last_known=last_known)
     if not is_leader:

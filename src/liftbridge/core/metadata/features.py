@@ -40,6 +40,7 @@ _FEATURES = (
     ),
     (FeatureLevel.GROUPS, "skipping a message for a group"),
     (FeatureLevel.DURABILITY, "the durability replicated"),
+    (FeatureLevel.SAFE_DEFAULTS, "requiring a majority of the replicas in existing streams"),
 )
 
 

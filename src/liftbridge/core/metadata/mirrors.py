@@ -79,8 +79,8 @@ def check_change(stream: StreamRecord, operation: MirrorOperation) -> None:
             raise MetadataError(Reason.FAILED_PRECONDITION, text)
 
 
-def changed(index: int, stream: StreamRecord, operation: MirrorOperation) -> StreamRecord:
-    """Return the stream after an operation that has passed `check_change`."""
+def changed(index: int, stream: StreamRecord, operation: MirrorOperation, level: int) -> StreamRecord:
+    """Return the stream after an operation that has passed `check_change`. `level` is the one in effect."""
     mirror = mirror_of(stream)
     if isinstance(operation, StopMirrorOperation):
         return replace(stream, mirror=replace(mirror, stopped=True))
@@ -88,7 +88,7 @@ def changed(index: int, stream: StreamRecord, operation: MirrorOperation) -> Str
         return replace(stream, mirror=_checked(mirror, operation.check))
     if isinstance(operation, SyncMirrorSettingsOperation):
         followed = replace(operation.followed, own=(mirror.followed or operation.followed).own)
-        edited = stream_changes.changed(index, stream, edit_for(stream, operation))
+        edited = stream_changes.changed(index, stream, edit_for(stream, operation), level)
         return replace(edited, mirror=replace(mirror, followed=followed))
     partitions = tuple(
         each._replace(readonly=False, leader_epoch=index, epoch=index) for each in stream.partitions

@@ -49,11 +49,18 @@ class DurabilitySettings:
         unclean_election: whether a replica that may lack committed messages can lead if no other can.
         synced: whether a message counts as replicated only when it is on disk. Then a power failure loses no
             committed message.
+        majority: whether a partition with three or more replicas also needs most of them in sync. The state
+            machine derives this from the stream's durability (`durability.py`).
     """
 
     min_isr: int = 1
     unclean_election: bool = False
     synced: bool = False
+    majority: bool = False
+
+    def min_isr_of(self, replicas: int) -> int:
+        """Return the minimum ISR of a partition with this number of replicas."""
+        return max(self.min_isr, replicas // 2 + 1) if self.majority and replicas >= 3 else self.min_isr
 
 
 # One shared instance for all streams with the default durability settings.
@@ -201,15 +208,19 @@ class PartitionRecord(NamedTuple):
         """Whether an automatic election may rely on the log of this broker."""
         return broker in self.isr or broker in self.elr or broker in self.last_known
 
+    def min_isr(self, guarantees: DurabilitySettings) -> int:
+        """Return the minimum ISR. During a reassignment, the smaller set of replicas decides the majority."""
+        return guarantees.min_isr_of(len(self.replicas) - max(len(self.adding), len(self.removing)))
+
     def required_isr(self, guarantees: DurabilitySettings) -> int:
-        """Return the ISR size needed to commit: the stream's minimum ISR, capped by the replica count.
+        """Return the ISR size needed to commit: the minimum ISR, capped by the replica count.
 
         The replica count normally excludes replicas that a reassignment is still adding. It includes them
         while a former ISR member may be eligible to lead, because a lower minimum could allow commits that
         this member lacks.
         """
         left = self.elr or self.last_known
-        return min(guarantees.min_isr, len(self.replicas) - (0 if left else len(self.adding)))
+        return min(self.min_isr(guarantees), len(self.replicas) - (0 if left else len(self.adding)))
 
 
 class MirrorDivergenceResult(NamedTuple):
@@ -311,8 +322,8 @@ class StreamRecord:
         promoted_state_ns: if it was a mirror, when its consumer state was last copied; 0 for never.
         after_deletion: index of the operation that deleted the previous stream of this name; 0 for none.
         more_subjects: further recorded subjects, which get the same partition suffixes.
-        wanted_replicas: after a recovery of the cluster, the replica count to which it grows back as servers
-            join; otherwise 0. It only guides the controller, so older releases may ignore it.
+        wanted_replicas: the replica count to which it grows as servers join, if the cluster had too few when
+            the stream was created or the cluster was recovered; otherwise 0.
         key_fence: while it is about to become keyed, the index of the `FenceKeysOperation`; otherwise 0.
         earlier_counts: the numbers of partitions that it has had since level 8, without the current
             one.
@@ -484,11 +495,11 @@ def encode_guarantees(guarantees: DurabilitySettings) -> internal_pb2.Guarantees
     """Encode durability settings as a protobuf message, or return None if they are the defaults."""
     if guarantees == DEFAULT_GUARANTEES:
         return None
-    return internal_pb2.Guarantees(
-        min_isr=guarantees.min_isr, unclean_election=guarantees.unclean_election, synced=guarantees.synced
-    )
+    return internal_pb2.Guarantees(**asdict(guarantees))
 
 
 def decode_guarantees(message: internal_pb2.Guarantees) -> DurabilitySettings:
-    guarantees = DurabilitySettings(message.min_isr or 1, message.unclean_election, message.synced)
+    guarantees = DurabilitySettings(
+        message.min_isr or 1, message.unclean_election, message.synced, message.majority
+    )
     return DEFAULT_GUARANTEES if guarantees == DEFAULT_GUARANTEES else guarantees

@@ -102,9 +102,12 @@ class CreateStreamOperation:
     guarantees: DurabilitySettings = DEFAULT_GUARANTEES
     more_subjects: tuple[str, ...] = ()
     mirror: MirrorRecord | None = None
+    wanted_replicas: int = 0
 
     @property
     def level(self) -> FeatureLevel:
+        if self.wanted_replicas:
+            return FeatureLevel.SAFE_DEFAULTS
         of_settings = level_of_settings(self.settings.given())
         # Beside a mirror or several subjects, settings up to this level were released as not counting.
         if of_settings > FeatureLevel.STREAM_STATE:
@@ -125,6 +128,7 @@ class CreateStreamOperation:
             partitions=_encode_placements(self.partitions),
             guarantees=encode_guarantees(self.guarantees),
             mirror=encode_mirror(self.mirror),
+            wanted_replicas=self.wanted_replicas,
         )
         return envelope(internal_pb2.CREATE_STREAM, body)
 
@@ -484,6 +488,7 @@ def _decode_create_stream(body: bytes) -> CreateStreamOperation:
         partitions=_decode_placements(message.partitions),
         guarantees=decode_guarantees(message.guarantees),
         mirror=decode_mirror(message.mirror),
+        wanted_replicas=message.wanted_replicas,
     )
 
 

@@ -6,25 +6,23 @@ survives if a majority of the Raft voters remains. Replicas that are moving coun
 A cluster with fewer than two zones is checked for the loss of a machine instead. Only what is lost because
 brokers share a machine is reported then, and nothing if all of them share one.
 
-A stream with a single copy is reported in any cluster with several brokers, and so is whatever escapes a
-server's `streams.durability: replicated`. A single copy with the explicit durability `standard` is a choice,
-so it has a cause of its own and appears under no other.
+A stream with a single copy is reported in any cluster with several brokers, unless it has the durability
+`standard`.
 
 Tests: tests/core/metadata/test_topology.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 
 from liftbridge.core.metadata.brokers import RegisteredBroker
-from liftbridge.core.metadata.durability import source_of_dead_letters
+from liftbridge.core.metadata.durability import REPLICAS
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.topology import FailureDomains, Topology
 from liftbridge.protocol.names import RESERVED_NAMES
-from liftbridge.protocol.stream_settings import REPLICATED, STANDARD
 from liftbridge.util.formatting import counted
 
 
@@ -42,9 +40,14 @@ def placement_risks(
     streams: Collection[StreamRecord], members: Collection[RegisteredBroker], voters: Collection[str]
 ) -> Iterator[PlacementRisk]:
     """Yield the risks of a cluster, given its current brokers and the ids of those that vote."""
-    if len(members) > 1:
-        yield from _single_copies(streams, min(len(members), 3))
-    streams = [each for each in streams if not _has_chosen_single_copy(each)]
+    streams = [each for each in streams if each.settings.is_replicated or not _has_single_copy(each)]
+    if len(members) > 1 and (lone := list(filter(_has_single_copy, streams))):
+        yield PlacementRisk(
+            "one_replica",
+            f"{counted(len(lone), 'stream')} with one replica would not survive the loss of a server",
+            f"run `liftbridge cluster replicas STREAM {min(len(members), REPLICAS)}`",
+            [(each.name, part.id) for each in lone for part in each.partitions if len(part.target) == 1],
+        )
     topology = Topology(members)
     zones = {each.zone for each in members}
     if "" in zones and len(zones) > 1:
@@ -74,65 +77,12 @@ def placement_risks(
         yield PlacementRisk(cause, reason, remedies[cause], partitions)
 
 
-def has_single_copy(stream: StreamRecord) -> bool:
+def _has_single_copy(stream: StreamRecord) -> bool:
     """Return whether only one server has some of a stream's messages.
 
     The source of a mirror has another copy, and the servers choose the replicas of internal streams.
     """
     return stream.fewest_replicas == 1 and stream.mirror is None and stream.name not in RESERVED_NAMES
-
-
-def _has_chosen_single_copy(stream: StreamRecord) -> bool:
-    return has_single_copy(stream) and stream.settings.durability == STANDARD
-
-
-def _single_copies(streams: Iterable[StreamRecord], replicas: int) -> Iterator[PlacementRisk]:
-    """Yield the streams with a single copy. Those that have opted out of more need no remedy."""
-
-    def partitions(some: Iterable[StreamRecord]) -> list[tuple[str, int]]:
-        return [(each.name, part.id) for each in some for part in each.partitions if len(part.target) == 1]
-
-    lone = list(filter(has_single_copy, streams))
-    command = f"`liftbridge cluster replicas STREAM {replicas}`"
-    if others := [each for each in lone if not _has_chosen_single_copy(each)]:
-        reason = f"{counted(len(others), 'stream')} with one replica would not survive the loss of a server"
-        yield PlacementRisk("one_replica", reason, f"run {command}", partitions(others))
-    if chosen := list(filter(_has_chosen_single_copy, lone)):
-        yield PlacementRisk(
-            "one_replica_chosen",
-            f"{counted(len(chosen), 'stream')} with the durability standard and one replica would not "
-            "survive the loss of a server",
-            f"no action is needed if the messages may be lost, and otherwise {command} adds replicas",
-            partitions(chosen),
-        )
-
-
-def durability_risks(
-    streams: Mapping[str, StreamRecord], defaults: Mapping[str, str]
-) -> Iterator[PlacementRisk]:
-    """Yield what is not replicated although a server requires it, given each one's `streams.durability`."""
-    if REPLICATED not in defaults.values():
-        return
-    if others := sorted(server for server, default in defaults.items() if default != REPLICATED):
-        yield PlacementRisk(
-            "durability_differs",
-            f"streams that are created through {', '.join(others)} do not get the durability `replicated`",
-            "set streams.durability on every server",
-        )
-    undecided = [
-        each
-        for each in streams.values()
-        if each.settings.durability is None
-        and each.name not in RESERVED_NAMES
-        and source_of_dead_letters(streams, each.name, each.subject) is None
-    ]
-    if undecided:
-        yield PlacementRisk(
-            "not_replicated",
-            f"streams.durability does not cover {counted(len(undecided), 'stream')} created without it",
-            "run `liftbridge stream edit STREAM --durability replicated`, or opt out with `standard`",
-            [(each.name, partition.id) for each in undecided for partition in each.partitions],
-        )
 
 
 def _exposed(
@@ -144,7 +94,7 @@ def _exposed(
     for stream in streams:
         for partition in stream.partitions:
             replicas = partition.target
-            spare = max(0, len(replicas) - stream.guarantees.min_isr)
+            spare = max(0, len(replicas) - stream.guarantees.min_isr_of(len(replicas)))
             if most_lost(replicas) >= max(least, spare + 1):
                 cause = f"{kind}_shared" if domains.can_spread(len(replicas), spare) else f"few_{kind}s"
                 by_cause.setdefault(cause if spare else "few_replicas", []).append(

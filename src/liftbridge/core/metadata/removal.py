@@ -18,7 +18,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
-from liftbridge.core.metadata.durability import REPLICAS
 from liftbridge.core.metadata.elections import is_recoverable
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.validation import RESERVED_NAMES
@@ -85,13 +84,7 @@ def lack_of_brokers(broker: str, streams: Collection[StreamRecord], brokers: Bro
             "clustering.min.insync.replicas"
         )
     elif possible:
-        is_kept = possible < REPLICAS and any(
-            each.name == name and each.settings.is_replicated for each in streams
-        )
-        opt_out = f"`liftbridge stream edit {name} --durability standard` and " if is_kept else ""
-        remedies.append(
-            f"lower the replica count with {opt_out}`liftbridge cluster replicas {name} {possible}`"
-        )
+        remedies.append(f"lower the replica count with `liftbridge cluster replicas {name} {possible}`")
     return (
         f"partition {partition.id} of stream {name!r} has {len(partition.target)} replicas, and without "
         f"this broker there are too few brokers for them{others}; {', or '.join(remedies)}"

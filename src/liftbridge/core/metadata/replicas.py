@@ -148,7 +148,7 @@ class PartitionChangeSet:
         for stream_id, partitions in self._changed.items():
             stream = self._streams[stream_id]
             after = tuple(partitions.get(partition.id, partition) for partition in stream.partitions)
-            # A stream stops growing back when it is complete, or when an operator takes replicas away.
+            # A stream stops growing when it is complete, or when an operator takes replicas away.
             grows = stream.wanted_replicas and any(len(new.target) < stream.wanted_replicas for new in after)
             if grows and all(len(new.target) >= len(stream.partitions[new.id].target) for new in after):
                 yield replace(stream, partitions=after)
@@ -291,6 +291,8 @@ class PartitionChangeSet:
             changed = self._change_leader(change, stream, partition)
         else:
             changed = self._begin_move(change, partition)
+            if stream.guarantees.majority:  # a smaller majority may commit without the eligible replicas
+                changed = set_isr(changed, changed.isr, stream.guarantees)
         changed = self._complete_move(stream, changed)
         if changed.paused and changed.moving:
             changed = resume_partition(changed, self._index, stream.guarantees)._replace(
@@ -396,7 +398,7 @@ class PartitionChangeSet:
             return partition
         target = partition.target
         staying = [broker for broker in partition.isr if broker in target]
-        enough = min(len(target), stream.guarantees.min_isr)
+        enough = min(len(target), stream.guarantees.min_isr_of(len(target)))
         if not set(partition.adding) <= set(partition.isr) or len(staying) < enough:
             return partition
         leader = partition.leader

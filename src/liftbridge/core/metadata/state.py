@@ -38,7 +38,7 @@ from liftbridge.core.metadata.broker_operations import (
     SetMaintenanceFlagOperation,
 )
 from liftbridge.core.metadata.brokers import BrokerRegistry, RegisteredBroker
-from liftbridge.core.metadata.durability import guarantees_for
+from liftbridge.core.metadata.durability import guarantees_for, upgraded
 from liftbridge.core.metadata.features import check_level, supported_level
 from liftbridge.core.metadata.groups import ConsumerGroupRecord, ConsumerGroupTable
 from liftbridge.core.metadata.impairments import without_impaired_followers
@@ -277,11 +277,12 @@ class ClusterState:
         """
         assert index > self._applied_index, (index, self._applied_index)
         self.check(operation)
+        level = max(self._feature_level, int(operation.level))
         outcome: Outcome
         if isinstance(operation, GroupOperation):
             outcome = self._groups.apply(index, operation, self._streams)
         elif isinstance(operation, CreateStreamOperation):
-            outcome = self._created(index, operation)
+            outcome = self._created(index, operation, level)
             self._add(outcome)
             self._groups.stream_changed(index, operation.name, self._streams)
         elif isinstance(operation, AddPartitionsOperation):
@@ -294,10 +295,10 @@ class ClusterState:
             self._record_deletion(outcome, index if operation.noted else outcome.after_deletion)
             self._groups.stream_changed(index, operation.name, self._streams)
         elif isinstance(operation, StreamOperation):
-            outcome = changed_stream(index, self._streams[operation.name], operation)
+            outcome = changed_stream(index, self._streams[operation.name], operation, level)
             self._replace(outcome)
         elif isinstance(operation, MirrorOperation):
-            outcome = mirrors.changed(index, self._streams[operation.name], operation)
+            outcome = mirrors.changed(index, self._streams[operation.name], operation, level)
             self._replace(outcome)
         elif isinstance(operation, ClusterOperation):
             outcome = self._apply_to_cluster(index, operation)
@@ -305,13 +306,16 @@ class ClusterState:
             self._balancing = not operation.end
             outcome = ClusterOperationResult(())
         elif isinstance(operation, FinishUpgradeOperation):
+            if self._feature_level < FeatureLevel.SAFE_DEFAULTS <= level:
+                for stream in list(self._streams.values()):
+                    self._replace(upgraded(index, stream))
             outcome = ClusterOperationResult(())
         else:
             stream = self._streams[operation.name]
             outcome = changed(index, stream, operation, records_gaps=self.in_effect(FeatureLevel.GAPS))
             self._replace(outcome)
         self._applied_index = index
-        self._feature_level = max(self._feature_level, int(operation.level))
+        self._feature_level = level
         return outcome
 
     def _apply_to_cluster(self, index: int, operation: ClusterOperation) -> ClusterOperationResult:
@@ -488,8 +492,8 @@ class ClusterState:
             raise _no_such_stream(operation.name)
         return stream
 
-    def _created(self, index: int, operation: CreateStreamOperation) -> StreamRecord:
-        guarantees = guarantees_for(operation.settings, operation.guarantees)
+    def _created(self, index: int, operation: CreateStreamOperation, level: int) -> StreamRecord:
+        guarantees = guarantees_for(operation.settings, operation.guarantees, level)
         stream = StreamRecord(
             name=operation.name,
             subject=operation.subject,
@@ -501,6 +505,7 @@ class ClusterState:
             partitions=self._placed(index, operation.partitions, 0, guarantees),
             guarantees=guarantees,
             after_deletion=self._deletions.get(operation.name, 0),
+            wanted_replicas=operation.wanted_replicas,
         )
         return stream if operation.mirror is None else mirrors.created(stream, operation.mirror)
 

@@ -11,14 +11,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from liftbridge.core.metadata.deletions import with_agreement
-from liftbridge.core.metadata.durability import guarantees_for
-from liftbridge.core.metadata.elections import set_isr
+from liftbridge.core.metadata.durability import guarantees_for, with_guarantees
 from liftbridge.core.metadata.erasures import check_give_up, check_room, with_erased, with_given_up
 from liftbridge.core.metadata.groups import check_ids
 from liftbridge.core.metadata.model import (
     DurabilitySettings,
     MirrorRecord,
-    PartitionRecord,
     StreamRecord,
     StreamSettings,
 )
@@ -38,7 +36,7 @@ from liftbridge.core.metadata.stream_operations import (
 from liftbridge.core.metadata.stream_subjects import edited_subjects
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
-from liftbridge.protocol.stream_settings import FIELDS
+from liftbridge.protocol.stream_settings import FIELDS, REPLICATED
 
 
 def check_change(stream: StreamRecord, operation: StreamOperation) -> None:
@@ -84,8 +82,8 @@ def _check_offsets_hold(stream: StreamRecord, partition: int, leader_epoch: int)
         )
 
 
-def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> StreamRecord:
-    """Return the stream after an operation that has passed `check_change`."""
+def changed(index: int, stream: StreamRecord, operation: StreamOperation, level: int) -> StreamRecord:
+    """Return the stream after an operation that has passed `check_change`. `level` is the one in effect."""
     if isinstance(operation, EraseMessagesOperation):
         return with_erased(stream, operation)
     if isinstance(operation, GiveUpOffsetsOperation):
@@ -108,13 +106,11 @@ def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> Str
             return replace(stream, key_fence=stream.key_fence or index)
         return replace(stream, key_fence=0) if stream.key_fence == operation.lifts else stream
     settings = edited(stream.settings, operation.settings, operation.reset)
-    guarantees = guarantees_for(settings, _guarantees(stream, operation))
+    guarantees = guarantees_for(settings, _guarantees(stream, operation), level)
     return replace(
-        stream,
+        with_guarantees(index, stream, guarantees),
         settings=settings,
         more_subjects=edited_subjects(stream, operation.add_subjects, operation.remove_subjects)[1:],
-        guarantees=guarantees,
-        partitions=tuple(_with_guarantees(index, partition, guarantees) for partition in stream.partitions),
         mirror=_with_own_settings(stream.mirror, operation),
         key_fence=0 if operation.key_fence else stream.key_fence,
     )
@@ -147,16 +143,10 @@ def _guarantees(stream: StreamRecord, operation: EditStreamOperation) -> Durabil
         return name in operation.reset or getattr(operation.settings, name) is not None
 
     before = stream.guarantees
-    opts_out = stream.settings.is_replicated and edits("durability") and not operation.settings.is_replicated
+    opts_out = stream.settings.durability == REPLICATED and edits("durability")
+    opts_out &= operation.settings.durability != REPLICATED
     return replace(
         before,
         min_isr=operation.guarantees.min_isr if edits("min_isr") or opts_out else before.min_isr,
         synced=operation.guarantees.synced if edits("sync_policy") else before.synced,
     )
-
-
-def _with_guarantees(
-    index: int, partition: PartitionRecord, guarantees: DurabilitySettings
-) -> PartitionRecord:
-    after = set_isr(partition, partition.isr, guarantees)
-    return partition if after == partition else after._replace(epoch=index)

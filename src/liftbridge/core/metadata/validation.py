@@ -110,7 +110,7 @@ def resolve_replication_factor(requested: int, brokers: int, marked: int = 0, do
     """Return the number of replicas of each partition of a new stream.
 
     Arguments:
-        requested: as in the request: 0 means 1, -1 means every broker.
+        requested: as in the request, except that the caller has replaced 0. -1 means every broker.
         brokers: number of brokers that take new partitions.
         marked: number of brokers that take none because an operator is draining or removing them.
         down: number of brokers that take none because they are stopping, dead or starting.
@@ -122,7 +122,7 @@ def resolve_replication_factor(requested: int, brokers: int, marked: int = 0, do
         return brokers
     if requested < -1:
         raise invalid(
-            f"replicationFactor must be positive, 0 for one replica or -1 for one on every broker, "
+            f"replicationFactor must be positive, 0 for the default or -1 for one on every broker, "
             f"got {requested}"
         )
     if requested > brokers:

@@ -1,6 +1,6 @@
 """Moves replicas between brokers: away from brokers that are being removed, towards an even distribution, and
-to the replication factor of the internal streams, of replicated streams, of dead letters, and of all streams
-after a recovery of the cluster. An internal stream that has grown enough also gets its durability here.
+to the replication factor of streams that began with too few servers, or were left with one by a recovery of
+the cluster.
 
 Only a few replicas move at a time, unless they are small. The metadata alone determines where replicas go
 (`core/metadata/moves.py`), so a new controller continues where the last one stopped. The controller computes
@@ -31,7 +31,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.broker_operations import UnregisterBrokerOperation
-from liftbridge.core.metadata.durability import missing_replicas
+from liftbridge.core.metadata.durability import REPLICAS, missing_replicas
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.moves import may_need_moves, next_moves, operator_wants_moves
 from liftbridge.core.metadata.operations import Operation
@@ -49,10 +49,6 @@ MIN_CHECK_INTERVAL = 0.2
 # The delay after a refused operation, before the next one is computed.
 RETRY_DELAY = 1.0
 
-# The default replication factor of internal streams if there are enough servers. With three replicas, one
-# server may fail while another restarts.
-INTERNAL_REPLICATION_FACTOR = 3
-
 logger = logging.getLogger("liftbridge.cluster")
 
 
@@ -60,8 +56,8 @@ def replication_factors(config: ServerConfig) -> Mapping[str, int]:
     """Return the replication factor of each internal stream by name, for a cluster with enough servers."""
     configured = config.cursors.stream_replication_factor
     return {
-        ACTIVITY_STREAM: INTERNAL_REPLICATION_FACTOR,
-        CURSORS_STREAM: configured if configured > 0 else INTERNAL_REPLICATION_FACTOR,
+        ACTIVITY_STREAM: REPLICAS,
+        CURSORS_STREAM: configured if configured > 0 else REPLICAS,
     }
 
 
@@ -104,16 +100,14 @@ class ReplicaReassigner:
                 return  # the server is shutting down
 
     async def _next(self) -> Operation | None:
-        if (edit := self._controller.catalog.replicate_internal_stream()) is not None:
-            return edit
         state = self._controller.state
-        factors = missing_replicas(state.streams)
-        factors.update(self._own)
+        growing = missing_replicas(state.streams)
+        factors = {**growing, **self._own}
         self._keeping = []
         if not may_need_moves(state, factors):
             return None
         small = frozenset[PartitionKey]()
-        if operator_wants_moves(state):
+        if growing or operator_wants_moves(state):
             small = await self._small.find(list(filter(state.registry.alive, state.brokers)))
         streams = list(state.streams.values())
         brokers = list(state.brokers.values())
