@@ -27,7 +27,6 @@ SETTINGS = {
     "cursors.stream.partitions": (1, 1, 2),
     "clustering.secret": ("", "a secret of the whole cluster"),
     "activity.stream.enabled": (False, False, True),
-    "clustering.min.insync.replicas": (1, 2),
 }
 # Most failures of a cluster involve a restart, so faults of processes are drawn more often.
 FAMILIES = (
@@ -50,7 +49,6 @@ class Episode:
     def __init__(self, cluster, workload, settings):
         self._cluster, self._workload = cluster, workload
         self._synced = settings["streams.sync.policy"] == "always"
-        self._cursors_need_two = settings["clustering.min.insync.replicas"] == 2
         self._families = (*FAMILIES, MIRROR_FAMILY) if workload.has_mirror else FAMILIES
         if len(cluster.nats_cluster.names) > 1:
             self._families += (NATS_SERVER_FAMILY,)
@@ -60,21 +58,12 @@ class Episode:
     def _loses_data(self, name):
         return FAULTS[name].loses_data or (name.startswith("power-loss") and not self._synced)
 
-    def _can_spare_cursor_replica(self, more_faults):
-        """Whether a server that loses data cannot become the last in-sync replica of the cursors.
-
-        Their loss would need an unclean election.
-        """
-        return self._cursors_need_two or len(self._faulty) + more_faults < 3
-
     def strike(self, *servers):
         """Cause the same fault on these servers. At most one server of an episode loses data."""
         while True:
             (family,) = world.choices.choices(*zip(*self._families, strict=True))
             name = world.choices.choice(list(family))
-            if not self._loses_data(name) or (
-                len(servers) == 1 and self._can_spare_cursor_replica(1) and not self._has_lost_data
-            ):
+            if not self._loses_data(name) or (len(servers) == 1 and not self._has_lost_data):
                 break
         self._has_lost_data |= self._loses_data(name)
         world.log(f"fault {name} of {', '.join(servers)}")
@@ -88,8 +77,7 @@ class Episode:
             await world.choices.choice((self._wait_for_new_roles, self._wait_for_recovery, let_time_pass))()
             if healthy := self._cluster.others(*self._faulty):
                 victims = world.choices.choice((healthy, [world.choices.choice(healthy)]))
-                if not self._has_lost_data or self._can_spare_cursor_replica(len(victims)):
-                    self.strike(*victims)
+                self.strike(*victims)
         await let_time_pass()
         if not self._cluster.others(*self._faulty):
             # A seed with an empty disk that finds no other server is meant to create a cluster.
@@ -135,7 +123,7 @@ async def test_random_faults(cluster):
     await cluster.form(server_settings() | settings, size=size)
     workload = Workload(cluster)
     async with cluster.client() as client:
-        await client.create_stream(OTHER, replication_factor=3, min_isr=2)
+        await client.create_stream(OTHER)
         await workload.prepare(world.choices.choice(("controller", "other")))
         faults.copy_disks(cluster)
         await workload.start(mirror=mirror)

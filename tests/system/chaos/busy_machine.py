@@ -144,7 +144,7 @@ def _overload(directory: Path, seconds: float, gigabytes: int) -> list[str]:
 def run(servers: Servers, directory: Path, seconds: float, gigabytes: int) -> list[str]:
     """Run the publishers on the overloaded machine, print the delays, and return the findings."""
     with sync.connect(*(server.address for server in servers.all)) as client:
-        client.create_stream(STREAM, partitions=PARTITIONS, replication_factor=SERVERS, min_isr=2)
+        client.create_stream(STREAM, partitions=PARTITIONS)
         until(lambda: _is_settled(client))
         before = leaderships(servers, client)
         publishers = [SteadyPublisher(client, partition) for partition in range(PARTITIONS)]

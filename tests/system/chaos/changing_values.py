@@ -68,7 +68,6 @@ class ChangingValues:
             f"{self.stream}.*",
             key_from_subject=2,
             replication_factor=replicas,
-            min_isr=min(replicas, 2),
             compact_enabled=True,
             compact_tombstones=True,
             compression="none",

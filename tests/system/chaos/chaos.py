@@ -385,8 +385,6 @@ class Chaos:
         request = api_pb2.CreateStreamRequest(
             name=stream,
             subject=stream,
-            replicationFactor=REPLICAS,
-            minIsr=api_pb2.NullableInt32(value=2),
             optimisticConcurrencyControl=api_pb2.NullableBool(value=stream.startswith("ordered")),
         )
         if stream.startswith("resent"):
@@ -478,9 +476,7 @@ class Chaos:
         self.findings += [f"{scene.stream}: {each}" for each in history.check(replicas, leader.server_id)]
         self.counts += Counter(
             {
-                "acked ALL": len(history.acked),
-                "acked LEADER": len(history.acked_by_leader),
-                "lost after an ack LEADER": len(history.lost),
+                "acked": len(history.acked),
                 "refused": len(history.refused),
                 "results of latest": history.latest_answers,
                 "read": len(history.read),

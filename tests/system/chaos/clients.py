@@ -155,7 +155,7 @@ def _produce(scene: Scene, who: str, policy: int) -> None:
                     stream=scene.stream, key=f"{who}-{count}".encode(), value=value, ackPolicy=policy
                 )
                 ack = _publish(scene, api, request)
-                scene.history.acks(value, ack.offset, by_all=policy == api_pb2.ALL)
+                scene.history.acks(value, ack.offset)
 
 
 def produce_nats(scene: Scene, who: str) -> None:

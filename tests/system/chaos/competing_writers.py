@@ -36,7 +36,6 @@ def random_settings(chance: random.Random, segment_sizes: tuple[int, ...]) -> di
     return {
         "keyed": True,
         "replication_factor": 3,
-        "min_isr": 2,
         "compact_enabled": False,
         "dedup_window": timedelta(
             hours=2

@@ -36,7 +36,6 @@ STREAMS = {
 }
 COMMON = {
     "replicationFactor": 3,
-    "minIsr": api_pb2.NullableInt32(value=2),
     "segmentMaxBytes": api_pb2.NullableInt64(value=256 * KIB),
     "cleanerInterval": api_pb2.NullableInt64(value=2000),
 }

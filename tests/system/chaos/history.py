@@ -2,17 +2,16 @@
 
 A history has what was sent, what was acked and where, and what readers got. At the end it is compared with
 what the replicas hold. Every value is sent once, or resent with an id or a producer number, so it is stored
-at most once. A message without an ack may be lost, and so may one that only a former leader has acked; the
-latter are listed, so that the caller can check whether that leader has died.
+at most once. A message without an ack may be lost. An ack counts the same with every ack policy.
 
 Invariants (docs/internals/replication.md has all):
-* a message that was acked `ALL` or was read stays at its offset;
+* a message that was acked or was read stays at its offset;
 * all readers get the same messages, in order and without gaps;
-* a message sent after an `ALL` ack has a higher offset than the acked one;
+* a message sent after an ack has a higher offset than the acked one;
 * the acked messages of a pipelined publisher are stored in the order in which it sent them;
 * all replicas hold the same;
 * a message that was definitely refused is not stored;
-* `latest` returns nothing older than an `ALL` ack, or another result of `latest`, from before the call.
+* `latest` returns nothing older than an ack, or another result of `latest`, from before the call.
 """
 
 from __future__ import annotations
@@ -49,22 +48,18 @@ class History:
     """The history of one partition, which many threads record concurrently.
 
     Attributes:
-        acked: offsets by value, of messages that were acked `ALL`.
-        acked_by_leader: the same of policy `LEADER`.
+        acked: offsets by value, of messages that were acked.
         read: what readers got, by offset.
         refused: the errors of messages that were definitely refused, by value.
         latest_answers: how many results of `latest` were checked.
-        lost: after `check`, the lost messages that only their leader had acked.
     """
 
     def __init__(self) -> None:
         self.acked: dict[bytes, int] = {}
-        self.acked_by_leader: dict[bytes, int] = {}
         self.read: dict[int, Held] = {}
         self.refused: dict[bytes, str] = {}
         self.latest_answers = 0
         self.findings: list[str] = []
-        self.lost: list[bytes] = []
         self._behind: dict[bytes, int] = {}  # by value that was sent: the newest offset acked before
         self._newest = -1
         self._latest = -1
@@ -76,17 +71,16 @@ class History:
             assert value not in self._behind, "a value is sent once"
             self._behind[value] = self._newest
 
-    def acks(self, value: bytes, offset: int, *, by_all: bool = True, expected: int | None = None) -> None:
-        """Record an `ALL` or `LEADER` ack. `expected` is the offset that the publisher required."""
+    def acks(self, value: bytes, offset: int, *, expected: int | None = None) -> None:
+        """Record an ack. `expected` is the offset that the publisher required."""
         with self._lock:
             if expected is not None and offset != expected:
                 self.findings.append(f"{value!r} was acked at {offset}, and was for {expected} only")
-            (self.acked if by_all else self.acked_by_leader)[value] = offset
-            if by_all:
-                self._newest = max(self._newest, offset)
+            self.acked[value] = offset
+            self._newest = max(self._newest, offset)
 
     def acks_in_order(self, acks: Sequence[tuple[bytes, int]]) -> None:
-        """Record the values and offsets of a pipelined publisher's `ALL` acks, in the order of sending."""
+        """Record the values and offsets of a pipelined publisher's acks, in the order of sending."""
         for value, offset in acks:
             self.acks(value, offset)
         for (earlier, first), (later, second) in pairwise(acks):
@@ -130,11 +124,11 @@ class History:
 
     @property
     def newest(self) -> int:
-        """The newest offset that was acked `ALL`, -1 before the first."""
+        """The newest offset that was acked, -1 before the first."""
         return self._newest
 
     def lacking(self, log: Mapping[int, Held], newest: int | None = None) -> list[bytes]:
-        """The values acked `ALL`, up to an offset if given, that a log does not have where the ack says."""
+        """The values acked, up to an offset if given, that a log does not have where the ack says."""
         last = self._newest if newest is None else newest
         with self._lock:
             acked = list(self.acked.items())
@@ -162,13 +156,9 @@ class History:
         return found
 
     def _check_acks(self, final: Mapping[int, Held]) -> Iterator[str]:
-        places = {held.value: offset for offset, held in final.items()}
         for value, offset in self.acked.items():
             if offset not in final or final[offset].value != value:
                 yield f"{value!r} was acked at {offset}, where {final.get(offset)} is"
-        # Two may lead for a moment when leadership moves, and both get what comes from NATS: what one of them
-        # has acked alone is lost with its log then, and the other one has the message elsewhere.
-        self.lost = [value for value, offset in self.acked_by_leader.items() if places.get(value) != offset]
 
     def _check_order(self, final: Mapping[int, Held]) -> Iterator[str]:
         for value, count in Counter(held.value for held in final.values()).items():

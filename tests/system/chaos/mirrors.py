@@ -117,9 +117,7 @@ class Run:
     def run(self, seconds: float) -> None:
         """Rounds with so many seconds of faults in all, or until something is found."""
         for name, partitions in self._partitions.items():
-            request = api_pb2.CreateStreamRequest(
-                name=name, subject=name, partitions=partitions, replicationFactor=3, minIsr={"value": 2}
-            )
+            request = api_pb2.CreateStreamRequest(name=name, subject=name, partitions=partitions)
             self._source.any_api().CreateStream(request, timeout=self._patience)
             self._insist(self._target, "CreateMirror", stream=name, source="eu")
         rounds = max(1, round(seconds / ROUND_SECONDS))

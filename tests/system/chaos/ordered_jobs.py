@@ -56,7 +56,7 @@ class OrderedJobs:
     async def create(self) -> None:
         async with self._connect() as client:
             for stream in (self.stream, f"{self.stream}.dead"):
-                await client.create_stream(stream, replication_factor=3, min_isr=2)
+                await client.create_stream(stream)
 
     async def run(self) -> None:
         """Publish and handle jobs until the task is cancelled."""

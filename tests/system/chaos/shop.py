@@ -145,11 +145,10 @@ class Shop:
         self._over = threading.Event()
 
     def __enter__(self) -> Shop:
-        settings = {"replication_factor": 3, "min_isr": 2}
-        self._client.create_stream(ORDERS, "shop.orders", **settings)
-        self._client.create_stream(AUDIT, "shop.>", **settings)
+        self._client.create_stream(ORDERS, "shop.orders")
+        self._client.create_stream(AUDIT, "shop.>")
         self._client.create_stream(
-            DEVICES, "shop.devices.*", partitions=PARTITIONS[DEVICES], key_from_subject=3, **settings
+            DEVICES, "shop.devices.*", partitions=PARTITIONS[DEVICES], key_from_subject=3
         )
         self._start(self._publish_orders)
         return self

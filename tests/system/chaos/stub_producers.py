@@ -103,7 +103,7 @@ class StubProducers:
         ]
 
     async def create(self) -> None:
-        settings = {"replication_factor": 3, "min_isr": 2, "dedup_window": DEDUP_WINDOW}
+        settings = {"dedup_window": DEDUP_WINDOW}
         async with self._connect() as client:
             await client.create_stream(self.stream, partitions=PARTITION_COUNTS[0], **settings)
 

@@ -27,7 +27,7 @@ def history():
     made.sends(b"a")
     made.acks(b"a", 0)
     made.sends(b"b")
-    made.acks(b"b", 1, by_all=False)
+    made.acks(b"b", 1)
     made.sends(b"c")
     made.reads(0, message(0, b"a"))
     made.reads(1, message(1, b"b"))
@@ -41,16 +41,6 @@ def check(made, leader, **others):
 def test_valid_history_has_no_findings():
     made = history()
     assert check(made, log(*VALUES), s1=log(*VALUES)) == []
-    assert made.lost == []
-
-
-def test_loss_of_leader_acked_messages_is_counted():
-    made = History()
-    for offset, value in enumerate(VALUES):
-        made.sends(value)
-        made.acks(value, offset, by_all=offset == 0)
-    assert check(made, log(b"a", b"c")) == []
-    assert made.lost == [b"b", b"c"]  # b is nowhere, and c elsewhere
 
 
 @pytest.mark.parametrize(

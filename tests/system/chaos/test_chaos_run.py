@@ -40,7 +40,7 @@ def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
     assert not chaos.findings, "\n".join([*chaos.findings[:20], logs])
     summary = chaos.summary()
     assert summary["faults"]
-    for what in ("acked ALL", "read", "compared", "cursor: operations", "name: operations"):
+    for what in ("acked", "read", "compared", "cursor: operations", "name: operations"):
         assert summary["counts"][what], what
     for what in ("acked with ids", "acked with numbers", "jobs: finished", "results of latest"):
         assert summary["counts"][what], what

@@ -194,9 +194,7 @@ class Bystanders:
             return [(each.leader, {*each.isr}) for each in partitions] == [(o[0], {*o}) for o in orders]
 
         async with self.cluster.client() as client:
-            await client.create_stream(
-                stream, partitions=len(orders) - grows, replication_factor=count, min_isr=min(count, 2)
-            )
+            await client.create_stream(stream, partitions=len(orders) - grows, replication_factor=count)
             if grows:
                 await client.cluster.add_partitions(stream, len(orders))
             await client.cluster.reassign([Move(stream, number, each) for number, each in enumerate(orders)])

@@ -1,5 +1,7 @@
 """Decides whether the loss of a message that was acked with the policy LEADER is excused.
 
+This applies only to a stream that has opted out with the durability `standard`. No other stream may lose one.
+
 Invariant: it is excused only if a server that led the stream at about that time has died or was cut off from
 another server. A slow, full or stuck server, a planned stop and an operator's command excuse nothing.
 """

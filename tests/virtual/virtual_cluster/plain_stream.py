@@ -41,7 +41,6 @@ class PlainStream:
 
     async def create(self, client: Client, leader: str, name: str = PLAIN, **settings: Any) -> None:
         """Create the stream, or with the name `AUDIT` a second one on its subjects."""
-        settings = {"replication_factor": 3, "min_isr": 2} | settings
         await client.create_stream(name, f"{PLAIN}.*", **settings)
         if leader in (await client.stream(name)).partitions[0].replicas:
             await elect(client, leader, name)

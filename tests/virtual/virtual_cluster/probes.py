@@ -56,14 +56,12 @@ class Probes:
 
     Attributes:
         existing: the names of streams that certainly exist at the moment.
-        leader_ack_times: when each message with the policy LEADER was acked.
         next_offsets: the first offset that the subscriber of each server has not got.
     """
 
     def __init__(self, cluster: Cluster, work: programs.Workload) -> None:
         self._cluster, self._work, self._history = cluster, work, work.history
         self.existing = {STREAM}
-        self.leader_ack_times: dict[bytes, float] = {}
         self.next_offsets = dict.fromkeys(cluster.names, 0)
 
     async def run_publishers(self) -> None:
@@ -97,11 +95,8 @@ class Probes:
 
     async def _send(self, name: str, value: bytes, *, by_all: bool = True, **fields: object) -> None:
         ack = await publish_at(name, STREAM, value, api_pb2.ALL if by_all else api_pb2.LEADER, **fields)
-        self._history.acks(value, ack.offset, by_all=by_all)
-        if by_all:
-            self._work.succeeds(ACKS)
-        else:
-            self.leader_ack_times[value] = world.now()
+        self._history.acks(value, ack.offset)
+        self._work.succeeds(ACKS)
 
     async def publish(self, name: str, *, by_all: bool = True) -> None:
         """Publish a new message through a server. Raises `FAILURES`."""

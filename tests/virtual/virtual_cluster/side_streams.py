@@ -50,7 +50,7 @@ class AgingStream:
 
     async def create(self, client: Client) -> None:
         quick = {"segment_max_bytes": 1, "cleaner_interval": timedelta(seconds=1)}
-        await client.create_stream(AGING, replication_factor=3, min_isr=2, **quick, **self._removing)
+        await client.create_stream(AGING, **quick, **self._removing)
 
     async def run(self, client: Client) -> None:
         change_at = world.now() + world.choices.uniform(3, 12)
@@ -87,9 +87,7 @@ class OrderedStream:
         self.history = History()
 
     async def create(self, client: Client) -> None:
-        await client.create_stream(
-            ORDERED, replication_factor=3, min_isr=2, optimistic_concurrency_control=True
-        )
+        await client.create_stream(ORDERED, optimistic_concurrency_control=True)
 
     async def run(self, cluster: Cluster) -> None:
         offset = 0

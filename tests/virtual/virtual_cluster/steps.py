@@ -101,6 +101,11 @@ async def elect(client: Client, leader: str, stream: str = STREAM) -> None:
             await trio.sleep(POLL_INTERVAL)
 
 
+def _on_every_server(size: int) -> dict[str, int]:
+    """Return the settings for a replica on each server, which are the defaults with three servers."""
+    return {} if size == 3 else {"replication_factor": size, "min_isr": min(size, 2)}
+
+
 async def prepare(cluster: Cluster, leader: str = "other", **settings: Any) -> str:
     """Create the stream with a replica on each server and the messages 1 to 10, and return its leader.
 
@@ -109,7 +114,7 @@ async def prepare(cluster: Cluster, leader: str = "other", **settings: Any) -> s
     """
     size = len(cluster.names)
     async with cluster.client() as client:
-        await client.create_stream(STREAM, **{"replication_factor": size, "min_isr": min(size, 2)} | settings)
+        await client.create_stream(STREAM, **_on_every_server(size) | settings)
         await trio.sleep(1)  # the internal streams get their replicas
         await wait_healthy(cluster)
         controller = await controller_of(client)

@@ -24,7 +24,6 @@ from liftbridge.client import Client
 from virtual_cluster import side_streams
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.keyed_stream import KeyedStream
-from virtual_cluster.leader_acks import unexcused_losses
 from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.plain_stream import AUDIT, PlainStream
 from virtual_cluster.probes import FAILURES, TIMEOUT, Probes
@@ -84,7 +83,7 @@ class Workload:
         Its other replicas are on the first two other servers.
         """
         async with self._cluster.client() as client:
-            await client.create_stream(DEAD_LETTERS, replication_factor=3, min_isr=2)
+            await client.create_stream(DEAD_LETTERS)
             await self._aging.create(client)
             await self._ordered.create(client)
             leader = await prepare(self._cluster, leader, dedup_window=DEDUP_WINDOW)
@@ -197,8 +196,6 @@ class Workload:
                 replicas["the mirror"] = await side_streams.mirrored(self._mirror, partition.high_watermark)
             await self._wait_for_readers(partition.high_watermark)
             _expect_none(self.history.check(replicas, partition.leader))
-            lost = {value: self._probes.leader_ack_times[value] for value in self.history.lost}
-            _expect_none(unexcused_losses(self._cluster, lost))
             _expect_none(self._truncations.check(partition.leader))
             _expect_none(await self._aging.check(client) + await self._ordered.check(client))
             await self._check_jobs(client)
