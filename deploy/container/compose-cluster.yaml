@@ -15,7 +15,6 @@ x-environment: &environment
   LIFTBRIDGE_NATS_SERVERS: nats://nats:4222
   LIFTBRIDGE_CLUSTERING_RAFT_BOOTSTRAP_PEERS: liftbridge-1,liftbridge-2,liftbridge-3
   LIFTBRIDGE_CLUSTERING_SECRET: ${CLUSTER_SECRET:?a secret of at least 16 characters that only the servers know}
-  LIFTBRIDGE_STREAMS_DURABILITY: replicated
   LIFTBRIDGE_CURSORS_STREAM_PARTITIONS: "8"
   LIFTBRIDGE_ACTIVITY_STREAM_ENABLED: "true"
   # What clients on this machine are told. For others, its name or address.

@@ -66,8 +66,7 @@ func main() {
 	check(err)
 	defer client.Close()
 	stream := os.Args[2]
-	check(client.EnsureStream(ctx, &pb.CreateStreamRequest{Name: stream, Partitions: partitions, ReplicationFactor: -1,
-		MinIsr: &pb.NullableInt32{Value: 2}}))
+	check(client.EnsureStream(ctx, &pb.CreateStreamRequest{Name: stream, Partitions: partitions}))
 	producer, err := client.NewProducer(liftbridge.ProducerConfig{Stream: stream})
 	check(err)
 	go publish(producer)

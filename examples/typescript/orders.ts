@@ -64,8 +64,7 @@ async function bill({ partition, records }: Batch) {
   for (const order of records) await record("billed", partition, order);
 }
 
-const settings = { partitions: 3, replicationFactor: -1, minIsr: { value: 2 } };
-await client.ensureStream(stream, settings);
+await client.ensureStream(stream, { partitions: 3 });
 await client.ensureStream(history, { ...settings, keyed: { value: true } });
 await Promise.all([
   publish(),

@@ -7,8 +7,7 @@
 #  2. Here, replace the two lines `nats.embedded` with `nats.servers`, which names the NATS servers of the cluster. If
 #     that is the one beside another liftbridge, open it to this machine in nats-server.conf there.
 #  3. Copy /etc/liftbridge/cluster-secret from a machine of the cluster over the file here.
-#  4. Remove `clustering.raft.bootstrap.seed` here, and set `clustering.server.id`. From three servers on, set
-#     `streams.durability` on all of them.
+#  4. Remove `clustering.raft.bootstrap.seed` here, and set `clustering.server.id`.
 #  5. If this server has run before, it has a cluster of its own. Set that aside, with all its streams:
 #     systemctl stop liftbridge && mv /var/lib/liftbridge /var/lib/liftbridge.old
 #  6. systemctl start liftbridge
@@ -46,8 +45,6 @@ clustering.raft.bootstrap.seed: true
 #clustering.zone: eu-west-1a
 # The servers of a cluster authenticate each other with this secret. The installation has generated one.
 clustering.secret.file: /etc/liftbridge/cluster-secret
-# In a cluster of three servers or more, set this on each: new streams get three replicas, and acks wait for the commit.
-#streams.durability: replicated
 
 # Secrets: chown root:liftbridge FILE; chmod 640 FILE
 #tls.cert: /etc/liftbridge/server.pem

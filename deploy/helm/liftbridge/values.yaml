@@ -1,6 +1,6 @@
 # docs/operations/deployment.md describes the chart.
 
-# Servers. Streams with three replicas survive the loss of one.
+# Servers. From three on, acked messages survive the loss of one.
 replicas: 3
 
 image:
@@ -15,7 +15,6 @@ image:
 config: {}
   # cursors.stream.partitions: 8
   # activity.stream.enabled: true
-  # streams.durability: replicated
   # streams.retention.max.age: 7d
   # logging.format: json
 

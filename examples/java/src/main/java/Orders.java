@@ -6,7 +6,6 @@ import liftbridge.Producer;
 import liftbridge.StoredMessage;
 import liftbridge.Task;
 import liftbridge.proto.CreateStreamRequest;
-import liftbridge.proto.NullableInt32;
 
 /**
  * Publishes each line of standard input, "CUSTOMER REGION ITEM", as an order. Meanwhile it reads the orders of the
@@ -31,7 +30,6 @@ public final class Orders {
     Runtime.getRuntime().addShutdownHook(new Thread(client::close)); // flushes, commits and leaves the group
     client.ensureStream(CreateStreamRequest.newBuilder()
         .setName(stream).setSubject(stream).setPartitions(PARTITIONS)
-        .setReplicationFactor(-1).setMinIsr(NullableInt32.newBuilder().setValue(2))
         .build());
 
     for (int partition = 0; partition < PARTITIONS; partition++) {
