@@ -244,8 +244,10 @@ ROWS = {
     "/grpc.health.v1.Health/Watch": Row(health.HealthCheckRequest()),
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": Row(LIST_SERVICES),
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Row(LIST_SERVICES),
-    # Everybody may ask for the id of the cluster. For links, the certificate has to be that of a server.
-    "/liftbridge.Peers/Cluster": Row(internal.PeerHello(version=1, wanted="one", nonce=bytes(32))),
+    # No right of a client replaces the cluster secret.
+    "/liftbridge.Peers/Cluster": Row(
+        internal.PeerHello(version=1, wanted="one", nonce=bytes(32)), status=STRANGER
+    ),
     "/liftbridge.Peers/Control": Row(internal.PeerHello(), status=STRANGER),
     "/liftbridge.Peers/Publish": Row(internal.PeerHello(), status=STRANGER),
     "/liftbridge.Peers/Data": Row(internal.PeerHello(), status=STRANGER),
