@@ -198,7 +198,12 @@ OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
 # Keys that need another one beside them, or exclude it.
 PARTNERS = {
     "transition.accept.plaintext": ["tls.key", "tls.cert"],
-    "transition.accept.no.certificate": ["tls.key", "tls.cert", "tls.client.auth.enabled", "tls.client.auth.ca"],
+    "transition.accept.no.certificate": [
+        "tls.key",
+        "tls.cert",
+        "tls.client.auth.enabled",
+        "tls.client.auth.ca",
+    ],
     "transition.accept.no.secret": ["clustering.secret"],
     "transition.old.secret": ["clustering.secret"],
     "transition.old.secret.file": ["clustering.secret"],

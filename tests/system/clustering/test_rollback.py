@@ -28,10 +28,10 @@ STAGES = ("midway", "upgraded", "finished")
 SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL}
 COMBINATIONS = list(itertools.product(released.ROLLING, STAGES, SIGNALS))
 REPRESENTATIVE = [
-    ("0.8.0", "upgraded", "kill"),
+    ("0.9.0", "upgraded", "kill"),
     pytest.param("0.7.0", "upgraded", "kill", marks=pytest.mark.long),
-    pytest.param("0.7.0", "midway", "stop", marks=pytest.mark.long),
-    pytest.param("0.8.0", "finished", "kill", marks=pytest.mark.long),
+    pytest.param("0.9.0", "midway", "stop", marks=pytest.mark.long),
+    pytest.param("0.9.0", "finished", "kill", marks=pytest.mark.long),
 ]
 MORE = soak(3, 30)  # messages that have to be acked in each stream before the next step
 PARTITIONS = 3

@@ -25,8 +25,8 @@ from conformance_calls import (
     subscribe,
     subscribe_reverse,
     take,
-    until,
     unacked,
+    until,
     values,
 )
 from lonely_leader import create_uncommitted
