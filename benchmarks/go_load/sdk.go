@@ -61,7 +61,7 @@ func (c sdkClient) publishAll(stream string, value []byte, count int) {
 func (c sdkClient) replay(stream string, count int, received func([]byte)) {
 	ctx, cancel := context.WithCancel(background)
 	defer cancel()
-	check(c.Subscribe(ctx, liftbridge.Subscription{Stream: stream}, func(batch liftbridge.Batch) error {
+	check(c.Subscribe(ctx, liftbridge.Subscription{Stream: stream, Partition: 0}, func(batch liftbridge.Batch) error {
 		for i := range batch.Records {
 			received(batch.Records[i].Value)
 		}

@@ -391,7 +391,7 @@ func TestSilentConnectionIsReplacedAndKeepsItsOtherCalls(t *testing.T) {
 		other := must(client.API().Consume(t.Context()))
 		ctx, cancel := context.WithTimeout(t.Context(), maxSilence+time.Second)
 		defer cancel()
-		must(0, client.Subscribe(ctx, Subscription{Stream: "s"}, nil))
+		must(0, client.Subscribe(ctx, Subscription{Stream: "s", Partition: 0}, nil))
 		equal(t, []int{int(s.dials.Load()), len(client.connections)}, "[2 2]")
 		must(0, other.Send(&pb.ConsumeRequest{}))
 		_, err := other.Recv()

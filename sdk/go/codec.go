@@ -206,6 +206,8 @@ type delivery struct {
 	id                uint64
 	kind              pb.ConsumeResponse_Kind
 	gapFirst, gapNext int64
+	since, until      int64 // of an uncovered period
+	cause             string
 }
 
 // decode reuses the slice of records. These refer to b and to one new slice of headers, so a program may keep copies.
@@ -232,6 +234,12 @@ func (d *delivery) decode(b []byte) error {
 			d.gapFirst = int64(f.integer)
 		case 6<<3 | varintField:
 			d.gapNext = int64(f.integer)
+		case 7<<3 | varintField:
+			d.since = int64(f.integer)
+		case 8<<3 | varintField:
+			d.until = int64(f.integer)
+		case 9<<3 | bytesField:
+			d.cause = string(f.content)
 		case 13<<3 | bytesField:
 			d.Records = append(d.Records, Record{})
 			if !d.Records[len(d.Records)-1].decode(f.content, &headers, len(b)/n) {

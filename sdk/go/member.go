@@ -143,6 +143,10 @@ func (s *membership) process(d *delivery) error {
 	case d.kind == pb.ConsumeResponse_GAP:
 		s.client.log.Warn("liftbridge: messages were removed before the group has read them", "group", s.Group,
 			"stream", d.Stream, "partition", d.Partition, "first", d.gapFirst, "next", d.gapNext)
+	case d.kind == pb.ConsumeResponse_UNCOVERED:
+		s.client.log.Warn("liftbridge: messages of the period since the group's start may be missing", "group", s.Group,
+			"stream", d.Stream, "partition", d.Partition, "since", time.Unix(0, d.since), "until", time.Unix(0, d.until),
+			"cause", d.cause)
 	}
 	s.handled = d.id
 	// The server measures the round trip with the commits of responses without records.

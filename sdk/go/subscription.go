@@ -2,7 +2,11 @@ package liftbridge
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
 
 	"liftbridge.invalid/sdk/pb"
 )
@@ -22,25 +26,116 @@ func NewOnly() Position { return Position{newOnly: true} }
 // AtOffset is the position of a message, or the nearest end of the log, with a warning, if that lacks the offset.
 func AtOffset(offset int64) Position { return Position{offset: offset} }
 
-// A Subscription describes a reader of one partition.
+// A Subscription describes a reader of a stream.
 type Subscription struct {
-	Stream    string
-	Partition int32
-	Start     Position
+	Stream string
+	// Partition is the only partition to read, as an int or an int32. Without it, all are read, including those that are
+	// added later.
+	Partition any
+	// Start applies to each partition. An offset other than 0 needs a Partition if the stream has several.
+	Start Position
 	// Headers is a filter. The server sends only messages that have all of them.
 	Headers map[string][]byte
 	// Compress asks for responses in zstd.
 	Compress bool
 }
 
-// Subscribe calls handle with the records of a partition. After a temporary failure, it resumes behind the last one.
-// It returns nil when ctx ends, or else the error of the handler or a permanent one.
+// Subscribe calls handle with one batch at a time, in order within each partition. After a temporary failure, it resumes
+// behind the last record. It returns nil when ctx ends, or else the error of the handler or a permanent one.
 func (c *Client) Subscribe(ctx context.Context, s Subscription, handle func(Batch) error) error {
+	switch partition := s.Partition.(type) {
+	case nil:
+		return c.readAll(ctx, s, handle)
+	case int32:
+		return c.read(ctx, s, partition, &s.Start, handle)
+	case int:
+		if partition == int(int32(partition)) {
+			return c.read(ctx, s, int32(partition), &s.Start, handle)
+		}
+	}
+	return newError(ReasonInvalidArgument, fmt.Sprintf("the partition %#v is not an int or an int32 in range", s.Partition))
+}
+
+// readAll reads each partition in a goroutine of its own.
+func (c *Client) readAll(parent context.Context, s Subscription, handle func(Batch) error) error {
+	count, err := c.countPartitions(parent, s.Stream)
+	if err != nil {
+		return err
+	} else if count > 1 && s.Start.offset != 0 {
+		return newError(ReasonInvalidArgument, fmt.Sprintf(
+			"stream %q has %d partitions, each with its own offsets; name the Partition of the offset", s.Stream, count))
+	}
+	ctx, stop := context.WithCancel(parent)
+	defer stop()
+	var failure error
+	var once sync.Once
+	fail := func(err error) {
+		if err != nil {
+			once.Do(func() { failure = err })
+			stop()
+		}
+	}
+	var handling sync.Mutex
+	handleAlone := func(batch Batch) error {
+		handling.Lock()
+		defer handling.Unlock()
+		if ctx.Err() == nil {
+			fail(handle(batch))
+		}
+		return nil
+	}
+	var unfinished atomic.Int32 // the partitions that are not at a read-only end
+	follow := func(partition int32, next Position) {
+		for ctx.Err() == nil {
+			err := c.read(ctx, s, partition, &next, handleAlone)
+			if !errors.Is(err, ReasonEndOfReadonly) || unfinished.Add(-1) == 0 {
+				fail(err)
+				return
+			}
+			select { // it may become writable again
+			case <-time.After(partitionsInterval):
+			case <-ctx.Done():
+			}
+			unfinished.Add(1)
+		}
+	}
+	var readers sync.WaitGroup
+	for known, start := 0, s.Start; ctx.Err() == nil; count = c.awaitPartitions(ctx, s.Stream, known, fail) {
+		unfinished.Add(int32(count - known))
+		for ; known < count; known++ {
+			partition, first := int32(known), start
+			readers.Go(func() { follow(partition, first) })
+		}
+		start = Earliest() // all messages of an added partition are new
+	}
+	readers.Wait()
+	return failure
+}
+
+// countPartitions returns 1 for a missing stream, which the call for partition 0 then reports.
+func (c *Client) countPartitions(ctx context.Context, stream string) (int, error) {
+	var known pb.FetchMetadataResponse
+	err := c.persist(ctx, plan{name: "subscription", stream: stream, turns: &otherTurns}, func(c *call) error {
+		defer context.AfterFunc(ctx, func() { c.cancel(nil) })()
+		if err := c.ask(pb.API_FetchMetadata_FullMethodName, nil, &pb.FetchMetadataRequest{Streams: []string{stream}}); err != nil {
+			return err
+		}
+		return c.receive(&known)
+	})
+	if len(known.StreamMetadata) == 0 {
+		return 1, err
+	}
+	return max(1, len(known.StreamMetadata[0].Partitions)), err
+}
+
+// read reads one partition from a position, which it advances.
+func (c *Client) read(ctx context.Context, s Subscription, partition int32, position *Position, handle func(Batch) error) error {
 	plan := plan{name: "subscription", stream: s.Stream, turns: &otherTurns,
-		leader: func(leaders map[int32]string) string { return leaders[s.Partition] }}
+		leader: func(leaders map[int32]string) string { return leaders[partition] }}
 	headers := append(responseCompression(s.Compress),
 		"liftbridge-heartbeat", "3000", "liftbridge-delays", "1", "liftbridge-gaps", "1")
-	next, log := s.Start, c.log
+	next, log := *position, c.log
+	defer func() { *position = next }()
 	var readerState string // lets the next server tell whether the offsets still mean the same messages
 	// The end of the log moves, so a later call could not find a start there or beyond it again.
 	mayMove := next.newOnly || next.offset > 0
@@ -48,7 +143,7 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription, handle func(Batc
 	return c.persist(ctx, plan, func(c *call) error {
 		defer context.AfterFunc(ctx, func() { c.cancel(nil) })()
 		if mayMove {
-			found, err := c.describe(s.Stream, s.Partition)
+			found, err := c.describe(s.Stream, partition)
 			if err != nil {
 				return err
 			}
@@ -57,12 +152,12 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription, handle func(Batc
 				next = AtOffset(end)
 			} else if next.offset > max(end, found.GetNewestOffset()+1) {
 				log.Warn("liftbridge: the start is beyond the end of the log, so reading begins at the end",
-					"stream", s.Stream, "partition", s.Partition, "start", next.offset, "end", end)
+					"stream", s.Stream, "partition", partition, "start", next.offset, "end", end)
 				next = AtOffset(end)
 			}
 			mayMove = false
 		}
-		request := &pb.SubscribeRequest{Stream: s.Stream, Partition: s.Partition, Headers: s.Headers,
+		request := &pb.SubscribeRequest{Stream: s.Stream, Partition: partition, Headers: s.Headers,
 			StartPosition: pb.StartPosition_OFFSET, StartOffset: next.offset, ReaderState: readerState}
 		if next == Earliest() {
 			request.StartPosition, request.ReaderState = pb.StartPosition_EARLIEST, ""
@@ -82,12 +177,12 @@ func (c *Client) Subscribe(ctx context.Context, s Subscription, handle func(Batc
 			if len(d.Records) > 0 {
 				c.relax()
 				next = AtOffset(d.Records[len(d.Records)-1].Offset + 1)
-				if err := handle(Batch{s.Stream, s.Partition, d.Records}); err != nil {
+				if err := handle(Batch{s.Stream, partition, d.Records}); err != nil {
 					return finalError{err}
 				}
 			} else if offset := int64(d.id); offset > next.offset { // a heartbeat has the offset -1
 				log.Warn("liftbridge: messages were removed before they were read",
-					"stream", s.Stream, "partition", s.Partition, "first", next.offset, "next", offset)
+					"stream", s.Stream, "partition", partition, "first", next.offset, "next", offset)
 				next = AtOffset(offset)
 			}
 		}

@@ -521,6 +521,9 @@ const (
 	ConsumeResponse_REVOKED   ConsumeResponse_Kind = 2 // no records of the partition follow, and its next owner starts once this is committed
 	ConsumeResponse_GAP       ConsumeResponse_Kind = 3 // retention or a purge has removed the offsets from gapFirst up to gapNext before they were read
 	ConsumeResponse_HEARTBEAT ConsumeResponse_Kind = 4 // sent when the member has joined, and every 5 s while nothing is uncommitted
+	// The group starts at a TIMESTAMP, and the partition may lack messages between uncoveredSince and uncoveredUntil.
+	// The member that starts the group gets this for all partitions, before any records.
+	ConsumeResponse_UNCOVERED ConsumeResponse_Kind = 5
 )
 
 // Enum value maps for ConsumeResponse_Kind.
@@ -531,6 +534,7 @@ var (
 		2: "REVOKED",
 		3: "GAP",
 		4: "HEARTBEAT",
+		5: "UNCOVERED",
 	}
 	ConsumeResponse_Kind_value = map[string]int32{
 		"RECORDS":   0,
@@ -538,6 +542,7 @@ var (
 		"REVOKED":   2,
 		"GAP":       3,
 		"HEARTBEAT": 4,
+		"UNCOVERED": 5,
 	}
 )
 
@@ -2286,16 +2291,17 @@ func (x *PartitionMetadata) GetUncleanEpoch() uint64 {
 }
 
 type PublishRequest struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Key            []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Value          []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	Stream         string                 `protobuf:"bytes,3,opt,name=stream,proto3" json:"stream,omitempty"`
-	Partition      int32                  `protobuf:"varint,4,opt,name=partition,proto3" json:"partition,omitempty"` // its number, or PARTITION_BY_KEY
-	Headers        map[string][]byte      `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	AckInbox       string                 `protobuf:"bytes,6,opt,name=ackInbox,proto3" json:"ackInbox,omitempty"`
-	CorrelationId  string                 `protobuf:"bytes,7,opt,name=correlationId,proto3" json:"correlationId,omitempty"`
-	AckPolicy      AckPolicy              `protobuf:"varint,8,opt,name=ackPolicy,proto3,enum=liftbridge.sdk.AckPolicy" json:"ackPolicy,omitempty"`
-	ExpectedOffset int64                  `protobuf:"varint,9,opt,name=expectedOffset,proto3" json:"expectedOffset,omitempty"` // -1 = any; absent means 0
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	Stream        string                 `protobuf:"bytes,3,opt,name=stream,proto3" json:"stream,omitempty"`
+	Partition     int32                  `protobuf:"varint,4,opt,name=partition,proto3" json:"partition,omitempty"` // its number, or PARTITION_BY_KEY
+	Headers       map[string][]byte      `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	AckInbox      string                 `protobuf:"bytes,6,opt,name=ackInbox,proto3" json:"ackInbox,omitempty"`
+	CorrelationId string                 `protobuf:"bytes,7,opt,name=correlationId,proto3" json:"correlationId,omitempty"`
+	AckPolicy     AckPolicy              `protobuf:"varint,8,opt,name=ackPolicy,proto3,enum=liftbridge.sdk.AckPolicy" json:"ackPolicy,omitempty"`
+	// -1 = any; absent means 0. A stream without optimisticConcurrencyControl takes 0 as any, and refuses other offsets.
+	ExpectedOffset int64 `protobuf:"varint,9,opt,name=expectedOffset,proto3" json:"expectedOffset,omitempty"`
 	// Fields from 1001 on are extensions that the original server lacks. A publisher may number its messages from 0,
 	// and resend them in the same order. Each is then stored only once. With PARTITION_BY_KEY, the numbers count per
 	// stream, and `unacked` is needed only above 10,000. Otherwise they count per partition.
@@ -2800,6 +2806,8 @@ type BatchMessage struct {
 	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	Headers       map[string][]byte      `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	CorrelationId string                 `protobuf:"bytes,7,opt,name=correlationId,proto3" json:"correlationId,omitempty"` // optional; subscribers on NATS see it
+	// Absent or -1 = any. A stream without optimisticConcurrencyControl refuses every other value.
+	//
 	// Types that are valid to be assigned to Condition:
 	//
 	//	*BatchMessage_ExpectedOffset
@@ -5166,16 +5174,19 @@ func (x *PartitionStart) GetOffset() int64 {
 }
 
 type ConsumeResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"` // counts the responses of the call from 1
-	Kind          ConsumeResponse_Kind   `protobuf:"varint,2,opt,name=kind,proto3,enum=liftbridge.sdk.ConsumeResponse_Kind" json:"kind,omitempty"`
-	Stream        string                 `protobuf:"bytes,3,opt,name=stream,proto3" json:"stream,omitempty"`
-	Partition     int32                  `protobuf:"varint,4,opt,name=partition,proto3" json:"partition,omitempty"`
-	GapFirst      int64                  `protobuf:"varint,5,opt,name=gapFirst,proto3" json:"gapFirst,omitempty"`
-	GapNext       int64                  `protobuf:"varint,6,opt,name=gapNext,proto3" json:"gapNext,omitempty"`
-	Records       []*Record              `protobuf:"bytes,13,rep,name=records,proto3" json:"records,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Id             uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"` // counts the responses of the call from 1
+	Kind           ConsumeResponse_Kind   `protobuf:"varint,2,opt,name=kind,proto3,enum=liftbridge.sdk.ConsumeResponse_Kind" json:"kind,omitempty"`
+	Stream         string                 `protobuf:"bytes,3,opt,name=stream,proto3" json:"stream,omitempty"`
+	Partition      int32                  `protobuf:"varint,4,opt,name=partition,proto3" json:"partition,omitempty"`
+	GapFirst       int64                  `protobuf:"varint,5,opt,name=gapFirst,proto3" json:"gapFirst,omitempty"`
+	GapNext        int64                  `protobuf:"varint,6,opt,name=gapNext,proto3" json:"gapNext,omitempty"`
+	UncoveredSince int64                  `protobuf:"varint,7,opt,name=uncoveredSince,proto3" json:"uncoveredSince,omitempty"` // ns since the epoch
+	UncoveredUntil int64                  `protobuf:"varint,8,opt,name=uncoveredUntil,proto3" json:"uncoveredUntil,omitempty"`
+	Cause          string                 `protobuf:"bytes,9,opt,name=cause,proto3" json:"cause,omitempty"` // of UNCOVERED, such as "removed" or "lost"
+	Records        []*Record              `protobuf:"bytes,13,rep,name=records,proto3" json:"records,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ConsumeResponse) Reset() {
@@ -5248,6 +5259,27 @@ func (x *ConsumeResponse) GetGapNext() int64 {
 		return x.GapNext
 	}
 	return 0
+}
+
+func (x *ConsumeResponse) GetUncoveredSince() int64 {
+	if x != nil {
+		return x.UncoveredSince
+	}
+	return 0
+}
+
+func (x *ConsumeResponse) GetUncoveredUntil() int64 {
+	if x != nil {
+		return x.UncoveredUntil
+	}
+	return 0
+}
+
+func (x *ConsumeResponse) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
 }
 
 func (x *ConsumeResponse) GetRecords() []*Record {
@@ -6346,21 +6378,25 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\x0ePartitionStart\x12\x16\n" +
 	"\x06stream\x18\x01 \x01(\tR\x06stream\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\x05R\tpartition\x12\x1a\n" +
-	"\x06offset\x18\x03 \x01(\x03B\x020\x01R\x06offset\"\xcd\x02\n" +
+	"\x06offset\x18\x03 \x01(\x03B\x020\x01R\x06offset\"\xca\x03\n" +
 	"\x0fConsumeResponse\x12\x12\n" +
 	"\x02id\x18\x01 \x01(\x04B\x020\x01R\x02id\x128\n" +
 	"\x04kind\x18\x02 \x01(\x0e2$.liftbridge.sdk.ConsumeResponse.KindR\x04kind\x12\x16\n" +
 	"\x06stream\x18\x03 \x01(\tR\x06stream\x12\x1c\n" +
 	"\tpartition\x18\x04 \x01(\x05R\tpartition\x12\x1e\n" +
 	"\bgapFirst\x18\x05 \x01(\x03B\x020\x01R\bgapFirst\x12\x1c\n" +
-	"\agapNext\x18\x06 \x01(\x03B\x020\x01R\agapNext\x120\n" +
-	"\arecords\x18\r \x03(\v2\x16.liftbridge.sdk.RecordR\arecords\"F\n" +
+	"\agapNext\x18\x06 \x01(\x03B\x020\x01R\agapNext\x12*\n" +
+	"\x0euncoveredSince\x18\a \x01(\x03B\x020\x01R\x0euncoveredSince\x12*\n" +
+	"\x0euncoveredUntil\x18\b \x01(\x03B\x020\x01R\x0euncoveredUntil\x12\x14\n" +
+	"\x05cause\x18\t \x01(\tR\x05cause\x120\n" +
+	"\arecords\x18\r \x03(\v2\x16.liftbridge.sdk.RecordR\arecords\"U\n" +
 	"\x04Kind\x12\v\n" +
 	"\aRECORDS\x10\x00\x12\f\n" +
 	"\bASSIGNED\x10\x01\x12\v\n" +
 	"\aREVOKED\x10\x02\x12\a\n" +
 	"\x03GAP\x10\x03\x12\r\n" +
-	"\tHEARTBEAT\x10\x04\"\xb6\x01\n" +
+	"\tHEARTBEAT\x10\x04\x12\r\n" +
+	"\tUNCOVERED\x10\x05\"\xb6\x01\n" +
 	"%ReportConsumerGroupCoordinatorRequest\x12\x18\n" +
 	"\agroupId\x18\x01 \x01(\tR\agroupId\x12\x1e\n" +
 	"\n" +

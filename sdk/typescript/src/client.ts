@@ -2,6 +2,7 @@
 // `close`.
 import { setMaxListeners } from "node:events";
 import { credentials, type Metadata } from "@grpc/grpc-js";
+import { firstRequests, readAll } from "./all-partitions.js";
 import type { Method } from "./call.js";
 import type { Connection } from "./connection.js";
 import { hasReason } from "./errors.js";
@@ -10,7 +11,7 @@ import * as queue from "./generated/queue.js";
 import { type ConsumeOptions, Member } from "./member.js";
 import { Producer, type ProducerOptions } from "./producer.js";
 import { onAbort } from "./retries.js";
-import { firstRequest, read, type SubscribeOptions } from "./subscription.js";
+import { firstRequest, read, type SubscribedRecord, type SubscribeOptions } from "./subscription.js";
 import { type ClientOptions, Transport } from "./transport.js";
 import { Worker, type WorkOptions } from "./worker.js";
 
@@ -59,17 +60,31 @@ export class Client {
   }
 
   /**
-   * Resolves to the records of a partition once their start is fixed. The iteration ends with the signal, the client
-   * or a read-only partition, and throws a permanent error.
+   * Resolves to the records of a stream once their start is fixed. They are in order within each partition. The iteration
+   * ends with the signal, the client or the end of read-only partitions, and throws a permanent error.
    */
-  async subscribe(options: SubscribeOptions): Promise<AsyncGenerator<api.Record, void>> {
+  async subscribe(options: SubscribeOptions): Promise<AsyncGenerator<SubscribedRecord, void>> {
     const [transport, signals] = [this.#transport, [this.#stopping.signal, options.signal]];
     this.#stopping.signal.throwIfAborted();
-    const request = await withAny(signals, (signal) => firstRequest(transport, options, signal));
+    const { partition } = options;
+    const requests = await withAny(signals, async (signal) =>
+      partition === undefined
+        ? firstRequests(transport, options, signal)
+        : [await firstRequest(transport, options, partition, signal)],
+    );
     return (async function* () {
       const [signal, undo] = anyOf(signals);
       try {
-        yield* read(transport, request, signal);
+        const batches =
+          partition === undefined
+            ? readAll(transport, options, requests, signal)
+            : read(transport, requests[0], signal);
+        for await (const records of batches) {
+          for (const record of records) {
+            if (signal.aborted) return;
+            yield record;
+          }
+        }
       } finally {
         undo();
       }

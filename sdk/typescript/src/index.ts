@@ -6,7 +6,7 @@ export type { Record as StoredRecord } from "./generated/api.js";
 export * as queue from "./generated/queue.js";
 export type { Batch, ConsumeOptions } from "./member.js";
 export type { Ack, Message, Producer, ProducerOptions, Result } from "./producer.js";
-export type { SubscribeOptions } from "./subscription.js";
+export type { SubscribedRecord, SubscribeOptions } from "./subscription.js";
 export type { ClientOptions } from "./transport.js";
 export type { Bytes } from "./values.js";
 export type { Job } from "./worker-partition.js";

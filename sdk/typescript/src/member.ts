@@ -10,7 +10,7 @@ import * as api from "./generated/api.js";
 import { onAbort, Retries } from "./retries.js";
 import type { Transport } from "./transport.js";
 
-const { ASSIGNED, GAP, RECORDS } = api.ConsumeResponse_Kind;
+const { ASSIGNED, GAP, RECORDS, UNCOVERED } = api.ConsumeResponse_Kind;
 const MAX_LATE_JOINS = 3; // limits how often a member takes a fixed id back, because a duplicate may have it instead
 
 /** Records of one partition, in the order of their offsets. */
@@ -135,6 +135,12 @@ export class Member {
     } else if (kind === GAP) {
       const range = `offsets ${gapFirst} to ${gapNext - 1n} of ${stream}/${partition}`;
       this.transport.log(`${this.#what}: ${range} were removed before they were read`);
+    } else if (kind === UNCOVERED) {
+      const [since, until] = [response.uncoveredSince, response.uncoveredUntil].map((ns) =>
+        new Date(Number(ns / 1_000_000n)).toISOString(),
+      );
+      const period = `messages of ${stream}/${partition} from ${since} to ${until}`;
+      this.transport.log(`${this.#what}: ${period} may be missing (${response.cause})`);
     }
     return { open: undefined, commit: id, starts };
   }

@@ -1,4 +1,4 @@
-// A subscription to one partition, which continues after its last record whenever its call breaks.
+// The subscription to one partition, which continues after its last record whenever its call breaks.
 import type { Call } from "./call.js";
 import { hasReason, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
@@ -9,13 +9,17 @@ import { type Bytes, toHeaders } from "./values.js";
 const REQUEST_HEADERS = { "liftbridge-heartbeat": "2000", "liftbridge-gaps": "1" };
 const MAX_BATCH_BYTES = 256 << 10; // grpc-js buffers 16 responses for a reader that has stopped
 
+export interface SubscribedRecord extends api.Record {
+  partition: number;
+}
+
 export interface SubscribeOptions {
   stream: string;
-  /** The default is 0. */
+  /** The only partition to read. By default all are read, including those that are added later. */
   partition?: number;
   /**
    * The offset of the first record, or `earliest`, which is the default, or `new`. If the log lacks the offset, reading
-   * begins at its nearest end, with a warning.
+   * begins at its nearest end, with a warning. An offset other than 0 needs a `partition` if the stream has several.
    */
   start?: "earliest" | "new" | bigint | number;
   /** Delivers only the records that have all of these headers with these values. */
@@ -27,7 +31,8 @@ export interface SubscribeOptions {
 /** Returns the first request. A start at the end of the log or beyond it is fixed here, because the end moves. */
 export async function firstRequest(
   transport: Transport,
-  { stream, partition = 0, start = "earliest", headers }: SubscribeOptions,
+  { stream, start = "earliest", headers }: SubscribeOptions,
+  partition: number,
   signal: AbortSignal,
 ): Promise<api.SubscribeRequest> {
   const request = api.SubscribeRequest.create({ stream, partition, headers: toHeaders(headers) });
@@ -54,11 +59,12 @@ export async function firstRequest(
   return request;
 }
 
+/** Yields the records of each response, until the signal aborts or a read-only partition ends. Advances `request`. */
 export async function* read(
   transport: Transport,
   request: api.SubscribeRequest,
   signal: AbortSignal,
-): AsyncGenerator<api.Record, void> {
+): AsyncGenerator<SubscribedRecord[], void> {
   const what = `subscription to ${request.stream}/${request.partition}`;
   const retries = new Retries(what, transport.log);
   let call: Call<api.SubscribeRequest, api.RecordBatch> | undefined;
@@ -78,13 +84,13 @@ export async function* read(
         // With this state, the next call fails instead of continuing in a log that has lost what was read.
         request.readerState = call.headers?.get("liftbridge-reader-state").at(0)?.toString() ?? request.readerState;
         if (offset > 0n) transport.log(`${what}: records before offset ${offset} were removed before they were read`);
-        for (const record of records) {
-          if (signal.aborted) return;
-          request.startPosition = api.StartPosition.OFFSET;
-          request.startOffset = record.offset + 1n;
-          hasDelivered = true;
-          yield record;
-        }
+        if (!records.length) continue;
+        const batch = records as SubscribedRecord[];
+        for (const record of batch) record.partition = request.partition;
+        request.startPosition = api.StartPosition.OFFSET;
+        request.startOffset = batch[batch.length - 1].offset + 1n;
+        hasDelivered = true;
+        yield batch;
       }
       throw new LiftbridgeError("UNAVAILABLE", "the server has ended the call");
     } catch (error) {

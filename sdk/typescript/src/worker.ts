@@ -1,7 +1,7 @@
 // A queue worker, which shares its handlers and its credit among the partitions of a stream.
 import { randomUUID } from "node:crypto";
 import { inspect } from "node:util";
-import { APIService } from "./generated/api.js";
+import { countPartitions, METADATA_INTERVAL_MS } from "./all-partitions.js";
 import { Open } from "./generated/queue.js";
 import { onAbort, sleep } from "./retries.js";
 import type { Transport } from "./transport.js";
@@ -9,7 +9,6 @@ import { type Job, type Outcome, type Scheduler, WorkerPartition } from "./worke
 
 const MAX_CREDIT = 10_000;
 const MAX_REASON_LENGTH = 1000;
-const METADATA_INTERVAL_MS = 5000;
 const LEAVE_MS = 15_000;
 
 /** A handler throws this if its job can never succeed. The job becomes a dead letter at once. */
@@ -68,9 +67,7 @@ export class Worker implements Scheduler {
     };
     try {
       while (!signal.aborted) {
-        const known = await this.transport.unary(APIService.fetchMetadata, { streams: [stream], groups: [] }, signal);
-        // The call for partition 0 reports a missing stream.
-        const count = Object.keys(known.streamMetadata.at(0)?.partitions ?? {}).length || 1;
+        const count = await countPartitions(this.transport, stream, signal);
         while (this.#partitions.length < count) {
           const partition = new WorkerPartition(this.transport, this, { ...open, partition: this.#partitions.length });
           this.#partitions.push(partition);

@@ -62,7 +62,7 @@ test("a call leaves a silent server for the next address", async (t) => {
   t.mock.timers.enable({ apis: ["setInterval"] });
   const [silent, healthy] = [await fakeServer(t), await fakeServer(t)];
   const client = new Client({ servers: [silent.address, healthy.address], log() {} });
-  const first = (await client.subscribe({ stream: "s" })).next();
+  const first = (await client.subscribe({ stream: "s", partition: 0 })).next();
   await silent.accept(api.APIService.subscribeBatches);
   t.mock.timers.tick(10_000);
   const call = await healthy.accept(api.APIService.subscribeBatches);

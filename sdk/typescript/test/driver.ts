@@ -58,12 +58,12 @@ async function produce(): Promise<void> {
 
 async function subscribe(): Promise<void> {
   const { start = "earliest" } = args;
-  const partition = number("partition") ?? 0;
+  const partition = args.partition === "all" ? undefined : (number("partition") ?? 0);
   const signal = untilInputEnds();
   const position = start === "earliest" || start === "new" ? start : BigInt(start);
   try {
     for await (const record of await client.subscribe({ stream, partition, start: position, signal })) {
-      print(partition, record);
+      print(record.partition, record);
     }
   } catch (error) {
     if (error !== signal.reason) throw error;

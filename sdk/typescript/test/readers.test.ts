@@ -10,7 +10,7 @@ const { consume, fetchMetadata, subscribeBatches } = api.APIService;
 
 test("a subscription continues after its last record, and ends with a read-only partition", async (t) => {
   const { client, accept } = await connected(t);
-  const records = await client.subscribe({ stream: "s" });
+  const records = await client.subscribe({ stream: "s", partition: 0 });
   const first = records.next();
   const broken = await accept(subscribeBatches);
   broken.stream.write(api.RecordBatch.create({ offset: -1n }));
@@ -31,7 +31,7 @@ test("a subscription leaves each of many silent servers after the same time", as
   t.mock.timers.enable({ apis: ["setInterval"] });
   const { client, accept } = await connected(t);
   t.after(() => client.close());
-  const first = (await client.subscribe({ stream: "s" })).next();
+  const first = (await client.subscribe({ stream: "s", partition: 0 })).next();
   for (let calls = 0; calls < 4; calls++) {
     await accept(subscribeBatches);
     t.mock.timers.tick(10_000);
@@ -60,6 +60,21 @@ test("a member commits nothing after its handler has failed, and leaves", async 
   call.stream.end();
   await assert.rejects(member, error);
   assert.deepEqual([handled, commits], [[1n, 2n], [1n]]);
+  await client.close();
+});
+
+test("a member logs an uncovered period, and commits it", async (t) => {
+  const { client, accept, logged } = await connected(t);
+  const member = client.consume({ group: "g", streams: ["s"], handler() {} });
+  const call = await accept(consume);
+  const kind = api.ConsumeResponse_Kind.UNCOVERED;
+  call.stream.write(
+    api.ConsumeResponse.create({ id: 1n, kind, stream: "s", uncoveredUntil: 10n ** 9n, cause: "lost" }),
+  );
+  await call.next(({ commit }) => commit === 1n);
+  assert.match(logged.join(), /s\/0 from 1970-01-01T00:00:00.000Z to 1970-01-01T00:00:01.000Z may be missing \(lost\)/);
+  call.fail(status.RESOURCE_EXHAUSTED, "END_OF_READONLY");
+  await member;
   await client.close();
 });
 

@@ -10,6 +10,8 @@ A driver uses only its library's public API, and is started as `driver MODE key=
     consume    group, id, delay_ms, fail, from              the same
     work       group, concurrency, delay_ms, fail, reject   did PARTITION OFFSET VALUE, raised VALUE
 
+With `partition=all`, a subscription names none, which the library for Java does not allow.
+
 A producer reads lines `KEY VALUE [N]`. It repeats VALUE in the header `value`, and pads the value with a
 space and N bytes. The end of the input stops a driver, which then prints `closed`. After a fatal error, it
 prints `error REASON CLASS` and exits with status 1.

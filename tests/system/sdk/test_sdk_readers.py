@@ -8,6 +8,7 @@ import client_builds
 import pytest
 from batch_calls import publish_batch
 from calls import create, fresh, read_all
+from client_builds import BUILD_SECONDS
 from queue_calls import call, figures, wait_figures
 from sdk_drivers import Drivers, stored
 from sdk_pipelines import CLIENT, Together
@@ -65,6 +66,28 @@ def test_subscription_starts_at_an_offset_and_ends_when_its_stream_is_deleted(dr
     assert subscription.got() == stored(api, stream, 2)[1:]
     client.delete_stream(stream)
     assert subscription.wait_exit() == (1, "error STREAM_DELETED permanent")
+
+
+@pytest.mark.timeout(BUILD_SECONDS)
+@pytest.mark.parametrize("language", ["go", "typescript"])  # that of Java always names its partition
+def test_subscription_without_a_partition_reads_all_of_them(drivers, api, client):
+    stream = create(api, partitions=2)
+    add(api, stream, "a0", partition=0)
+    add(api, stream, "b0", "b1", partition=1)
+    from_offset = drivers.start("subscribe", stream=stream, partition="all", start=1)
+    assert from_offset.wait_exit() == (1, "error INVALID_ARGUMENT permanent")
+    subscription = drivers.start("subscribe", stream=stream, partition="all")
+    subscription.wait(lambda: len(subscription.got()) == 3)
+    client.set_readonly(stream, [0])
+    client.cluster.edit_stream(stream, partitions=3)
+    add(api, stream, "c0", partition=2)
+    subscription.wait(lambda: "c0" in values(subscription))
+    client.set_readonly(stream, [0], readonly=False)
+    add(api, stream, "a1", partition=0)
+    subscription.wait(lambda: "a1" in values(subscription))
+    assert sorted(subscription.got()) == sorted(stored(api, stream, 3))
+    client.delete_stream(stream)
+    assert subscription.wait_exit()[0] == 1
 
 
 @pytest.mark.parametrize("start", ["new", 1000])

@@ -113,7 +113,10 @@ func show(batch liftbridge.Batch) error {
 }
 
 func subscribe(ctx context.Context, client *liftbridge.Client) error {
-	subscription := liftbridge.Subscription{Stream: arguments["stream"], Partition: int32(number("partition"))}
+	subscription := liftbridge.Subscription{Stream: arguments["stream"]}
+	if arguments["partition"] != "all" {
+		subscription.Partition = int32(number("partition"))
+	}
 	switch arguments["start"] {
 	case "", "earliest":
 	case "new":

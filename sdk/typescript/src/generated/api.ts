@@ -621,6 +621,9 @@ export interface ConsumeResponse {
   partition: number;
   gapFirst: bigint;
   gapNext: bigint;
+  uncoveredSince: bigint;
+  uncoveredUntil: bigint;
+  cause: string;
   records: Record[];
 }
 
@@ -630,6 +633,7 @@ export enum ConsumeResponse_Kind {
   REVOKED = 2,
   GAP = 3,
   HEARTBEAT = 4,
+  UNCOVERED = 5,
   UNRECOGNIZED = -1,
 }
 
@@ -8015,7 +8019,18 @@ export const PartitionStart: MessageFns<PartitionStart> = {
 };
 
 function createBaseConsumeResponse(): ConsumeResponse {
-  return { id: 0n, kind: 0, stream: "", partition: 0, gapFirst: 0n, gapNext: 0n, records: [] };
+  return {
+    id: 0n,
+    kind: 0,
+    stream: "",
+    partition: 0,
+    gapFirst: 0n,
+    gapNext: 0n,
+    uncoveredSince: 0n,
+    uncoveredUntil: 0n,
+    cause: "",
+    records: [],
+  };
 }
 
 export const ConsumeResponse: MessageFns<ConsumeResponse> = {
@@ -8046,6 +8061,21 @@ export const ConsumeResponse: MessageFns<ConsumeResponse> = {
         throw new globalThis.Error("value provided for field message.gapNext of type int64 too large");
       }
       writer.uint32(48).int64(message.gapNext);
+    }
+    if (message.uncoveredSince !== 0n) {
+      if (BigInt.asIntN(64, message.uncoveredSince) !== message.uncoveredSince) {
+        throw new globalThis.Error("value provided for field message.uncoveredSince of type int64 too large");
+      }
+      writer.uint32(56).int64(message.uncoveredSince);
+    }
+    if (message.uncoveredUntil !== 0n) {
+      if (BigInt.asIntN(64, message.uncoveredUntil) !== message.uncoveredUntil) {
+        throw new globalThis.Error("value provided for field message.uncoveredUntil of type int64 too large");
+      }
+      writer.uint32(64).int64(message.uncoveredUntil);
+    }
+    if (message.cause !== "") {
+      writer.uint32(74).string(message.cause);
     }
     for (const v of message.records) {
       Record.encode(v!, writer.uint32(106).fork()).join();
@@ -8114,6 +8144,30 @@ export const ConsumeResponse: MessageFns<ConsumeResponse> = {
             message.gapNext = reader.int64() as bigint;
             continue;
           }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.uncoveredSince = reader.int64() as bigint;
+            continue;
+          }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.uncoveredUntil = reader.int64() as bigint;
+            continue;
+          }
+          case 9: {
+            if (tag !== 74) {
+              break;
+            }
+
+            message.cause = reader.string();
+            continue;
+          }
           case 13: {
             if (tag !== 106) {
               break;
@@ -8145,6 +8199,13 @@ export const ConsumeResponse: MessageFns<ConsumeResponse> = {
     message.partition = object.partition ?? 0;
     message.gapFirst = (object.gapFirst !== undefined && object.gapFirst !== null) ? BigInt(object.gapFirst) : 0n;
     message.gapNext = (object.gapNext !== undefined && object.gapNext !== null) ? BigInt(object.gapNext) : 0n;
+    message.uncoveredSince = (object.uncoveredSince !== undefined && object.uncoveredSince !== null)
+      ? BigInt(object.uncoveredSince)
+      : 0n;
+    message.uncoveredUntil = (object.uncoveredUntil !== undefined && object.uncoveredUntil !== null)
+      ? BigInt(object.uncoveredUntil)
+      : 0n;
+    message.cause = object.cause ?? "";
     message.records = object.records?.map((e) => Record.fromPartial(e)) || [];
     return message;
   },

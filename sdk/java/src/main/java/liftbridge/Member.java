@@ -2,6 +2,7 @@ package liftbridge;
 
 import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.List;
 import java.util.UUID;
 import liftbridge.proto.APIGrpc;
@@ -184,6 +185,17 @@ public final class Member extends Task {
               "%s: offsets %d to %d of %s/%d were removed unread"
                   .formatted(
                       name, response.getGapFirst(), response.getGapNext() - 1, stream, partition));
+      case UNCOVERED ->
+          Client.LOG.log(
+              Level.WARNING,
+              "%s: messages of %s/%d from %s to %s may be missing (%s)"
+                  .formatted(
+                      name,
+                      stream,
+                      partition,
+                      Instant.ofEpochSecond(0, response.getUncoveredSince()),
+                      Instant.ofEpochSecond(0, response.getUncoveredUntil()),
+                      response.getCause()));
       default -> {}
     }
     return commit.build();
