@@ -3,16 +3,17 @@
 import time
 from datetime import timedelta
 
-import anyio
 import pytest
-from calls import fresh
+from calls import TIMEOUT, fresh
 from client_support import on_asyncio, run, take
 from harness import Server
+from nats_client import NatsClient
 
 import liftbridge.client as lc
 from liftbridge.client import sync, values
 from liftbridge.client._cluster.streams import requested
 from liftbridge.client._util import durations
+from liftbridge.proto import api_pb2
 from liftbridge.protocol.stream_settings import SETTINGS
 
 DURATIONS = [name for name, setting in SETTINGS.items() if setting.kind == "duration"]
@@ -114,27 +115,37 @@ async def publish_batch(client, name, partitioner=None, **arguments):
 
 
 @pytest.mark.parametrize("publish", [publish_alone, publish_in_flight, publish_batch])
-def test_keys_that_all_go_to_partition_0_get_one_warning(shared, publish, caplog):
-    meant, growing = fresh(), fresh()
+def test_key_chooses_the_partition_that_the_server_would(shared, publish, caplog):
+    name = fresh()
+    keys = [b"", *(b"customer %d" % number for number in range(12))]
 
     async def scenario():
-        async with lc.connect(shared.address, options=lc.Options(metadata_interval=0.001)) as client:
-            await client.create_stream(meant, partitions=2)
-            await client.create_stream(growing)
-            await publish(client, meant)
-            await publish(client, meant, key=b"ann", partition=0)
-            await publish(client, meant, key=b"ann", partitioner=lc.by_key)
-            await publish(client, growing, key=b"ann")
-            await client.cluster.add_partitions(growing, 3)
-            while not caplog.messages:
-                await publish(client, growing, key=b"ann")
-            await anyio.sleep(0.02)  # longer than the interval of the check
-            await publish(client, growing, key=b"bob")
-            await client.stream(growing)
+        async with lc.connect(shared.address) as client:
+            await client.create_stream(name, partitions=3)
+            for key in keys:
+                await publish(client, name, key=key)
+            async with client.subscribe(name, start="earliest", stop="latest") as messages:
+                return {message.key: message.partition async for message in messages}
 
-    run("asyncio", scenario)
-    (warning,) = caplog.messages
-    assert f"{growing!r} have keys, but all go to partition 0 of 3" in warning
+    chosen = run("asyncio", scenario)
+    by_key = {"stream": name, "partition": api_pb2.PublishRequest.PARTITION_BY_KEY}
+    for key in keys:
+        request = api_pb2.PublishRequest(key=key, **by_key)
+        assert shared.api().Publish(request, timeout=TIMEOUT).partition == chosen[key]
+    assert set(chosen.values()) == {0, 1, 2}
+    assert not caplog.messages
+
+
+def test_default_ack_policy_is_all(shared):
+    with sync.connect(shared.address) as client, NatsClient(shared.nats_url) as nats:
+        client.create_stream(name := fresh())
+        copies = nats.subscribe(name)
+        client.publish(name, b"")
+        client.publish_to_subject(name, b"")
+        with client.publisher(name) as publisher:
+            publisher.send(b"")
+        sent = [api_pb2.Message.FromString(copies.get(timeout=TIMEOUT).data[8:]) for _ in range(3)]
+    assert [message.ackPolicy for message in sent] == [api_pb2.ALL] * 3
 
 
 @on_asyncio

@@ -108,13 +108,13 @@ def test_connect_has_the_same_parameters():
 def test_messages_are_published_and_read(client):
     name = fresh()
     client.create_stream(name, partitions=2)
-    assert client.publish(name, b"one", key=b"k").offset == 0
+    assert client.publish(name, b"one", key=b"k", partition=0).offset == 0
     with client.publisher(name) as publisher:
         futures = publisher.send_batch([b"two", sync.Outgoing(b"other", partition=1)])
         last = publisher.send(b"three")
         assert [future.result().partition for future in futures] == [0, 1]
     assert last.done and last.error is None and last.result().offset == 2
-    with client.subscribe(name, start="earliest", stop="latest") as messages:
+    with client.subscribe(name, 0, start="earliest", stop="latest") as messages:
         assert [message.value for message in messages] == [b"one", b"two", b"three"]
     with client.subscribe(name, 1, start="earliest") as messages:
         assert [message.value for message in messages.batch()] == [b"other"]

@@ -35,6 +35,16 @@ def test_next_number_is_stored_and_repeated_one_gets_the_ack_of_the_first(receiv
     assert len(receiver.messages()) == 4
 
 
+def test_envelopes_that_name_no_stream_are_numbered_for_their_subjects(receiver):
+    subjects = [b"foo", b"shop.orders", b"shop.refunds"]
+    sent = [(subject, number) for number in range(3) for subject in subjects]
+    for _ in range(2):
+        for subject, number in sent:
+            receiver.receive(msg(envelope(value=b"%d" % number, producer=77, number=number), subject))
+    assert [(each.subject.encode(), int(each.value)) for each in receiver.messages()] == sent
+    assert publish(receiver, 77, 1) == 3, "the partition's own subject keeps the id that logs already contain"
+
+
 def test_message_behind_a_gap_is_refused_until_the_gap_is_closed(receiver):
     assert publish(receiver, 1, 0) == 0
     assert publish(receiver, 1, 2, unacked=1) == MISSING

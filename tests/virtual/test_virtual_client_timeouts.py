@@ -123,17 +123,14 @@ async def test_publish_command_reports_a_message_without_ack_as_unknown(cluster)
 
 
 @scenario
-async def test_added_partitions_cause_one_warning(cluster):
+async def test_added_partitions_are_read_without_a_warning(cluster):
     await form_with_stream(cluster)
-    async with cluster.client() as client:
-        async with client.subscribe(STREAM), client.subscribe(STREAM), client.subscribe(STREAM, 0):
-            await client.publish(STREAM, b"")
-            await trio.sleep(4 * DEFAULTS.metadata_interval)
-            assert "WARNING" not in log_of("client")
-            await client.cluster.add_partitions(STREAM, 2)
-            await trio.sleep(4 * DEFAULTS.metadata_interval)
-    assert log_of("client").count("WARNING") == 1
-    assert "reads partition 0 of 2" in log_of("client")
+    async with cluster.client() as client, client.subscribe(STREAM) as messages:
+        await client.cluster.add_partitions(STREAM, 2)
+        await client.publish(STREAM, b"added", partition=1)
+        with trio.fail_after(2 * DEFAULTS.metadata_interval):
+            assert (await anext(messages)).value == b"added"
+    assert "WARNING" not in log_of("client")
 
 
 @scenario

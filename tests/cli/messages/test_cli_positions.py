@@ -84,11 +84,12 @@ def test_start_offset_beyond_the_log_end_is_reported(shared, numbers):
     assert read(shared, numbers, "--from", "10") == ([], "")
 
 
-def test_reading_one_of_several_partitions_prints_a_note(shared, stubs):
+def test_all_partitions_are_read_unless_an_offset_needs_one(shared, stubs):
     name = create(stubs, partitions=3)
-    publish_many(stubs, name, [b"x"])
-    note = f"this is partition 0 of 3 of stream {name}; --all-partitions reads all of them"
-    assert read(shared, name) == (["x"], f"liftbridge: {note}\n")
-    assert cli(shared, "subscribe", name, "--until-end", "--json").err == f'{{"note": "{note}"}}\n'
-    for chosen in (("-p", "0"), ("-a",)):
-        assert read(shared, name, *chosen) == (["x"], "")
+    publish_many(stubs, name, [b"a", b"b"])
+    publish_many(stubs, name, [b"c", b"d"], partition=2)
+    assert read(shared, name) == (["a", "b", "c", "d"], "")
+    for flag in ("--from", "--to"):
+        assert "with --partition" in cli(shared, "subscribe", name, flag, "1", status=2).err
+    assert read(shared, name, "--from", "1", "-p", "2") == (["d"], "")
+    assert read(shared, name, "--from", "1", "-a") == (["b", "d"], "")

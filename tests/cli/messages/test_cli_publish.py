@@ -51,12 +51,11 @@ def test_messages_that_are_not_stored_again_are_reported(shared, stubs):
     )
 
 
-def test_expected_offset_that_the_stream_ignores_is_reported(shared, stubs):
+def test_expected_offset_that_the_stream_would_ignore_is_refused(shared, stubs):
     name = create(stubs)
-    done = cli(shared, "publish", "--stream", name, "x", "--expected-offset", "7")
-    assert done.err.startswith("liftbridge: ")
+    done = cli(shared, "publish", "--stream", name, "x", "--expected-offset", "0", status=2)
     assert "--optimistic-concurrency-control" in done.err
-    assert [message.offset for message in read_all(stubs, name)] == [0]
+    assert read_all(stubs, name) == []
 
 
 def test_subject_without_stream_is_reported(shared):
@@ -254,14 +253,11 @@ def test_verbose_publish_prints_each_stored_offset(shared, stubs):
     )
 
 
-def test_publishing_to_one_of_several_partitions_prints_a_note(shared, stubs):
-    name = create(stubs, partitions=3)
-    note = f"publishing to partition 0 of 3 of stream {name}; --partitioner key or round-robin uses all"
-    assert note in cli(shared, "publish", "--stream", name, "x").err
-    copy = cli(shared, "subscribe", name, "--all-partitions", "--until-end", "--json").out
-    for more, text in (((), copy), (("--partitioner", "key"), '{"value": "x"}')):
-        command = ("publish", "--stream", name, "--input", "json", *more)
-        assert cli(shared, *command, stdin=text.encode()).err == ""
+def test_key_chooses_the_partition(shared, stubs):
+    name = create(stubs, partitions=4)
+    assert cli(shared, "publish", "--stream", name, "one", "--key", "123456789").err == ""
+    cli(shared, "publish", "--stream", name, "--key-separator", ":", stdin=b"123456789:two\n")
+    assert [message.value for message in read_all(stubs, name, 2)] == [b"one", b"two"]
 
 
 def test_stream_name_used_as_subject_is_reported(shared, stubs):

@@ -50,7 +50,7 @@ def full_pipe():
     ("command", "full", "endless"),
     [
         ("subscribe {} -p 0", "stdout", True),
-        ("subscribe {}", "stderr", True),  # the note that there are more partitions
+        ("subscribe {} -p 0 --from 9", "stderr", True),  # the note that the offset does not exist yet
         ("events", "stdout", True),
         ("publish --stream {} -p 0 --verbose", "stdout", False),
         ("publish --stream {} -p 0 --verbose --input whole --expected-offset 1", "stdout", False),

@@ -455,9 +455,9 @@ def test_servers_files_and_directories_say_what_they_do_not_cover(tmp_path):
             assert cli(server, *arguments).documents[0]["uncovered"] == []
             assert cli(server, *arguments, "-p", "0", "--from", at(end)).err == ""
         for flags in (
-            ["--from", at(begin), "--to", at(middle)],
+            ["-p", "0", "--from", at(begin), "--to", at(middle)],
             ["--from", at(begin), "-a", "--until-end"],
-            ["--reverse", "--to", at(begin)],
+            ["-p", "0", "--reverse", "--to", at(begin)],
         ):
             where = "partitions 0, 1" if "-a" in flags else "partition 0"
             assert cli(server, "subscribe", name, *flags).err.count(f"is not covered in {where} ") == 1

@@ -59,7 +59,7 @@ def test_purge_removes_messages_of_the_given_partitions(server, backend):
             )
             long_ago = datetime(2020, 1, 1, tzinfo=timezone.utc)
             assert [each.removed for each in await cluster.purge_stream(name, before_time=long_ago)] == [0, 0]
-            async with client.subscribe(name, start="earliest") as messages:
+            async with client.subscribe(name, 0, start="earliest") as messages:
                 assert [message.offset for message in await take(messages, 2)] == [1, 2]
             await cluster.purge_stream(name, everything=True)
             described = (await cluster.streams([name]))[name]

@@ -54,7 +54,7 @@ def test_new_group_gets_what_is_published_after_it_was_joined(shared, backend):
         async with lc.connect(shared.address) as client:
             for _ in range(5):
                 await client.create_stream(name := fresh())
-                async with client.consumer(fresh("group"), streams=[name]) as messages:
+                async with client.consumer(fresh("group"), streams=[name], start="new") as messages:
                     await client.publish(name, b"first")
                     assert [message.value for message in await take(messages, 1)] == [b"first"]
 

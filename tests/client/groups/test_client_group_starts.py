@@ -34,12 +34,12 @@ def test_group_of_an_empty_stream_gets_what_nobody_has_handled(shared, backend):
     async def scenario():
         async with lc.connect(shared.address) as client:
             await client.create_stream(stream, partitions=2)
-            async with client.consumer(group, streams=[stream], handover=0.01) as messages:
+            async with client.consumer(group, streams=[stream], start="new", handover=0.01) as messages:
                 await reading(messages, 2)
                 await client.publish(stream, b"one", partition=0)
                 assert [message.value for message in await take(messages, 1)] == [b"one"]
             await client.publish(stream, b"two", partition=1)
-            async with client.consumer(group, streams=[stream], handover=0.01) as messages:
+            async with client.consumer(group, streams=[stream], start="new", handover=0.01) as messages:
                 assert {message.value for message in await take(messages, 2)} == {b"one", b"two"}
 
     run(backend, scenario)

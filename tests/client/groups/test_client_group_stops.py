@@ -35,12 +35,14 @@ def test_member_stops_where_its_streams_ended_and_the_next_one_continues(client)
     assert run_once(b"newer") == [b"new"]
 
 
-def test_new_group_with_a_stop_warns_that_it_skips_the_backlog(client, caplog):
-    client.create_stream("skipped")
-    client.publish("skipped", b"old")
-    with client.consumer("newcomer", streams=["skipped"], stop="latest") as member:
+def test_new_group_begins_at_the_oldest_message_unless_it_asks_for_new_ones(client, caplog):
+    client.create_stream("backlog")
+    client.publish("backlog", b"old")
+    with client.consumer("default", streams=["backlog"], stop="latest") as member:
+        assert [message.value for message in member] == [b"old"]
+    with client.consumer("newcomer", streams=["backlog"], start="new", stop="latest") as member:
         assert list(member) == []
-    assert "group 'newcomer' is new to stream 'skipped' and skips" in caplog.text
+    assert not caplog.messages
 
 
 def test_stop_needs_existing_streams_and_a_known_position(client):

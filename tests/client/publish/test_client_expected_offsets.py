@@ -33,16 +33,20 @@ def publish_in_flight(client, name, offset):
 
 
 @pytest.mark.parametrize("publish", [publish_alone, publish_in_flight])
-def test_stream_that_ignores_the_expected_offset_gets_one_warning(client, publish, caplog):
-    client.create_stream(checking := fresh(), optimistic_concurrency_control=True)
-    client.create_stream(ignoring := fresh())
-    publish(client, checking, 0)
-    publish(client, ignoring, -1)
-    assert not caplog.messages
-    assert [publish(client, ignoring, 1).offset for _ in range(2)] == [1, 2]
-    (warning,) = caplog.messages
-    assert ignoring in warning
-    assert SETTING in warning
+def test_expected_offset_is_refused_unless_the_stream_checks_it(server, client, publish):
+    client.create_stream(name := fresh())
+    for offset in (0, 1):
+        with pytest.raises(lc.InvalidArgumentError, match="--optimistic-concurrency-control"):
+            publish(client, name, offset)
+    assert publish(client, name, -1).offset == 0
+    with sync.connect(server.address) as other:  # so that the metadata of `client` becomes outdated
+        other.cluster.edit_stream(name, optimistic_concurrency_control=True)
+        assert publish(client, name, 1).offset == 1
+        other.cluster.edit_stream(name, optimistic_concurrency_control=False)
+    for offset in (7, 0):
+        with pytest.raises(lc.RpcError, match="does not check offsets"):
+            publish(client, name, offset)
+    assert client.partition(name).newest_offset == 1
 
 
 def test_messages_to_a_subject_have_no_condition(client):

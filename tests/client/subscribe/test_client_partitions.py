@@ -1,4 +1,4 @@
-"""Subscriptions to streams with several partitions: all of them, or a warning."""
+"""Subscriptions to streams with several partitions, which read all of them unless they name one."""
 
 import anyio
 import pytest
@@ -81,21 +81,45 @@ def test_partitions_that_are_added_are_read_from_their_first_message(shared, bac
 
 
 @on_asyncio
-def test_who_reads_one_partition_of_several_is_warned_once(shared, backend, caplog):
+def test_subscription_without_a_partition_reads_all_and_refuses_an_offset(shared, backend):
+    async def scenario():
+        async with lc.connect(shared.address) as client:
+            name = await filled(client, 2)
+
+            async def read(**arguments):
+                async with client.subscribe(name, **{"stop": "latest"} | arguments) as messages:
+                    return values([message async for message in messages])
+
+            assert await read(start="earliest") == await read(start=0) == [b"0.0", b"0.1", b"1.0", b"1.1"]
+            for positions in ({"start": 1}, {"start": "earliest", "stop": 0}):
+                with pytest.raises(lc.InvalidArgumentError, match="name the partition"):
+                    await read(**positions)
+            assert await read(start=1, partition=1) == [b"1.1"]
+            assert await read(start=1, all_partitions=True) == [b"0.1", b"1.1"]
+
+    run(backend, scenario)
+
+
+@both_backends
+@pytest.mark.parametrize("start", ["new", 1])
+def test_subscription_to_the_only_partition_continues_in_added_ones(shared, backend, start):
     async def scenario():
         async with lc.connect(shared.address, options=SOON) as client:
-            name = await filled(client, 2)
-            for _ in range(2):
-                async with client.subscribe(name, start="earliest", stop="latest") as messages:
-                    assert [message.value async for message in messages] == [b"0.0", b"0.1"]
-            async with client.subscribe(name, 0), client.subscribe(name, partition=1):
-                pass
-            return name
+            await client.create_stream(name := fresh())
+            await client.publish(name, b"old")
+            async with client.subscribe(name, start=start) as messages:
+                await client.publish(name, b"read")
+                assert values(await take(messages, 1)) == [b"read"]
+                await client.publish(name, b"unread")
+                await client.cluster.add_partitions(name, 3)
+                for number in range(3):
+                    await client.publish(name, b"%d" % number, partition=number)
+                assert values(await take(messages, 4)) == [b"0", b"1", b"2", b"unread"]
+                await client.publish(name, b"last")
+                assert values(await take(messages, 1)) == [b"last"]
+                assert messages.faults == 0
 
-    name = run(backend, scenario)
-    (text,) = caplog.messages
-    assert f"subscribe('{name}') reads partition 0 of 2" in text
-    assert "all_partitions=True" in text
+    run(backend, scenario)
 
 
 @both_backends
@@ -154,18 +178,15 @@ def test_a_partition_and_all_partitions_exclude_each_other(shared):
     run("asyncio", scenario)
 
 
-def test_synchronous_client_reads_all_partitions_and_warns(shared, caplog):
+def test_synchronous_client_reads_all_partitions(shared, caplog):
     with sync.connect(shared.address) as client:
         name = fresh()
         client.create_stream(name, partitions=3)
         with client.publisher(name, partitioner=lc.RoundRobin()) as publisher:
             publisher.send_batch([b"%d" % number for number in range(9)])
-        with client.subscribe(name, all_partitions=True, start="earliest", stop="latest") as messages:
-            assert values(messages) == [b"%d" % number for number in range(9)]
-        assert not caplog.messages
         with client.subscribe(name, start="earliest", stop="latest") as messages:
-            assert len(list(messages)) == 3
-    assert len(caplog.messages) == 1
+            assert values(messages) == [b"%d" % number for number in range(9)]
+    assert not caplog.messages
 
 
 @on_trio

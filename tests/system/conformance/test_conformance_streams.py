@@ -400,7 +400,9 @@ def test_optimistic_concurrency(api, start, of):
         "any": (3, 0, ""),
     }
     without = create(api, optimisticConcurrencyControl=boolean(False))
-    assert [publish(api, without, expectedOffset=7).offset for _ in range(2)] == [0, 1]
+    assert [publish(api, without, expectedOffset=0).offset for _ in range(2)] == [0, 1]
+    with pytest.raises(grpc.RpcError, match="does not check offsets"):  # the original ignores the condition
+        publish(api, without, expectedOffset=7)
 
 
 @pytest.mark.parametrize(

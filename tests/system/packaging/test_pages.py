@@ -108,7 +108,7 @@ def make_orders(client):
         client.create_stream(name, f"shop.{name}.*", partitions=3)
     with client.publisher("orders") as publisher:
         publisher.send_batch(
-            Outgoing(b"one", b"customer-7") for _ in range(1100 if "orders" in missing else 10)
+            Outgoing(b"one", b"customer-7", partition=0) for _ in range(1100 if "orders" in missing else 10)
         )
     client.set_cursor("__group:billing", "orders", 0, 1000)
 

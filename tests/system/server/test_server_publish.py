@@ -153,7 +153,7 @@ def test_refusal_of_another_stream_is_ignored(api):
     stores, refuses = create(api, subject=subject), concurrency_controlled(api, subject=subject)
     publish(api, refuses, expectedOffset=0)
     for expected in (17, 18, 19):
-        assert publish(api, stores, expectedOffset=expected).stream == stores
+        assert publish(api, stores).stream == stores
         with refused(grpc.StatusCode.UNKNOWN, "incorrect expected offset"):
             publish(api, refuses, expectedOffset=expected)
         (answer,) = async_call(api, PublishRequest(stream=refuses, expectedOffset=expected))
@@ -191,7 +191,6 @@ def test_subscriber_gets_all_fields_of_a_published_message(api):
         headers={"user": b"1", "subject": b"mine", "reply": b"mine", "": b"nameless"},
         correlationId="not stored",
         ackPolicy=ALL,
-        expectedOffset=77,
     )
     (message,) = read_all(api, stream, 1)
     assert message == Message(

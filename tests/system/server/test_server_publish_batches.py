@@ -195,7 +195,8 @@ def random_message(chance):
         "value": chance.randbytes(size),
         "headers": {name: value for name, value in headers.items() if chance.random() < 0.2},
     }
-    return message | ({"expectedOffset": chance.randrange(-1, 6)} if chance.random() < 0.2 else {})
+    # A single message cannot tell the offset 0 from none.
+    return message | ({"expectedOffset": chance.choice([-1, 1, 2, 3, 4, 5])} if chance.random() < 0.2 else {})
 
 
 def random_fields(chance):

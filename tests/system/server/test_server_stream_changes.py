@@ -236,7 +236,7 @@ def test_sync_policy_of_a_running_stream_can_be_edited(api, operator, policy):
 
 def test_edit_enables_optimistic_concurrency_control(api, operator):
     name = create(api)
-    publish(api, name, expectedOffset=7)
+    publish(api, name)
     operator.EditStream(stream=name, settings=settings(optimistic_concurrency_control=True))
     with refused(grpc.StatusCode.UNKNOWN, "incorrect expected offset"):
         publish(api, name, expectedOffset=7)

@@ -46,7 +46,11 @@ class DefaultPartitionSubscription(Subscription):
             self._spec = replace(spec, partition=partitions[0])
             await super().__aenter__()
             if spec.is_endless and len(info.partitions) == 1 and not self._ended:
-                self._watch.begin(spec.stream, self._on_metadata)
+                try:
+                    self._watch.begin(spec.stream, self._on_metadata)
+                except BaseException:
+                    self.close()
+                    raise
             return self
         if isinstance(spec.stop, int) or (isinstance(spec.start, int) and spec.start != 0):
             raise InvalidArgumentError.of(

@@ -89,6 +89,8 @@ def singles_of(batch: api_pb2.PublishBatchRequest) -> Iterator[api_pb2.PublishRe
     shared = {name: getattr(batch, name) for name in ("stream", "partition", "ackPolicy", "producer", "age")}
     for index, message in enumerate(batch.messages):
         own = {"expectedOffset": -1} | {field.name: value for field, value in message.ListFields()}
+        if own["expectedOffset"] == 0 and batch.stream != "strict":
+            own["expectedOffset"] = 1  # to be refused alike; a single message cannot tell 0 from none
         number, unacked = (batch.number + index) % 2**64, min(batch.unacked, MAX_UNACKED) + index
         request = api_pb2.PublishRequest(**shared, **own, number=number, unacked=unacked)
         # Protobuf treats a header entry with an unknown field as unknown altogether. The server passes it on.
