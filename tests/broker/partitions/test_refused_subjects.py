@@ -1,15 +1,15 @@
-"""Creating and editing a stream reports the subjects that NATS refuses, and so does the status."""
+"""No change makes a stream depend on a subject that NATS refuses. The status reports later refusals."""
 
-import re
+from functools import partial
 
 import pytest
-from calls import TIMEOUT, create, fresh, publish
+from harness import Server
+from nats_connections import reload
 from operating import Operator
 from servers import NO_FAILOVER, Servers, until
 
-from liftbridge.admin.health import problems_of
-from liftbridge.client import sync
-from liftbridge.proto import api_pb2
+from liftbridge.client import RpcError, StreamExistsError, sync
+from liftbridge.protocol.reasons import Reason
 
 NATS = """
 no_auth_user: lift
@@ -37,63 +37,83 @@ def problems(server):
     return [problem for each in Operator(server).Status().troubled for problem in each.problems]
 
 
-def test_refused_zero_subject_is_reported_and_the_partition_works(servers):
-    """Permissions that were written for an earlier release lack this subject."""
+def test_stream_with_a_refused_subject_is_not_created(servers):
     for server in servers.all:
-        name = f"orders-{server.server_id}"
-        request = api_pb2.CreateStreamRequest(name=name, subject="orders", partitions=2)
-        (warning,) = server.api().CreateStream(request, timeout=TIMEOUT).warnings
-        assert "does not store messages published to 'orders.0'" in warning
-        assert f"liftbridge stream edit {name} --no-nats-zero-suffix" in warning
-        assert notices(server) == [warning]
-
-        assert publish(server.api(), name, b"x").offset == 0
-        status = Operator(server).Status()
-        assert not status.troubled
-        assert not any(broker.problems for broker in status.brokers)
-
         with sync.connect(server.address) as client:
-            client.cluster.edit_stream(name, nats_zero_suffix=False)
-            until(lambda server=server: not notices(server))
-            client.delete_stream(name)
-
-
-def test_create_reports_a_refused_subject(servers):
-    for server in servers.all:
-        request = api_pb2.CreateStreamRequest(name="secrets", subject="secret.a", partitions=4)
-        warnings = server.api().CreateStream(request, timeout=TIMEOUT).warnings
-        assert len(warnings) == len(servers.all)  # one from each leader
-        for warning in warnings:
-            assert re.search(r"'secrets'.*NATS does not deliver 'secret\.a.*let the NATS user", warning)
-        assert [each.cause for each in problems(server)] == ["nats_refused"] * 4
-        server.api().DeleteStream(api_pb2.DeleteStreamRequest(name="secrets"), timeout=TIMEOUT)
-
-
-def test_added_partition_reports_a_refused_subject(servers):
-    create(servers[0].api(), "grows")
-    (warning,) = Operator(servers[0]).AddPartitions(stream="grows", partitions=2).warnings
-    assert "in partition 1, because NATS does not deliver 'grows.1'" in warning
-    servers[0].api().DeleteStream(api_pb2.DeleteStreamRequest(name="grows"), timeout=TIMEOUT)
-
-
-@pytest.mark.parametrize(
-    ("edit", "undo", "subject", "stores"),
-    [
-        ({"add_subjects": ["secret.b"]}, {"remove_subjects": ["secret.b"]}, "'secret.b'", True),
-        ({"settings": {"nats_plain": True}}, {"reset": ["nats_plain"]}, "-default.partition.", False),
-    ],
-)
-def test_edit_reports_a_refused_subject(servers, edit, undo, subject, stores):
-    request = api_pb2.CreateStreamRequest(name=(name := fresh()), subject=name)
-    assert not servers[0].api().CreateStream(request, timeout=TIMEOUT).warnings
-    for server in servers.all:
-        (warning,) = Operator(server).EditStream(stream=name, **edit).warnings
-        (problem,) = problems(server)
-        assert subject in problem.reason
-        assert problem.reason in warning
-        assert problem.stores == stores
-        with sync.connect(server.address) as client:
-            (summary,) = problems_of(client.cluster.status())
-        assert ("subjects that NATS refuses" if stores else "does not store messages") in summary
-        assert not Operator(server).EditStream(stream=name, **undo).warnings
+            for subjects, options, text in (
+                (
+                    "secret.a",
+                    {"partitions": 4},
+                    r"'secret\.a' and 4 more.*let the NATS user",
+                ),
+                ("secret.a", {"group": "workers"}, r"'secret\.a'"),
+                (["open", "secret.b"], {}, r"'secret\.b'"),
+                ("grows", {"partitions": 2}, r"'grows\.1'"),
+                ("orders", {"partitions": 2}, r"'orders\.0'.*--no-nats-zero-suffix"),
+                ("open", {"nats_plain": True}, r"-default\.partition\."),
+            ):
+                with pytest.raises(RpcError, match=f"'refused' was not created.*{text}") as refused:
+                    client.create_stream("refused", subjects, **options)
+                assert refused.value.reason == Reason.FAILED_PRECONDITION
+            assert "refused" not in client.metadata().streams
         assert not problems(server)
+        assert not notices(server)
+
+
+def test_edit_or_partition_that_needs_a_refused_subject_is_refused(servers):
+    with sync.connect(servers[0].address) as client:
+        client.create_stream("grows")
+        client.create_stream("orders", partitions=2, nats_zero_suffix=False)
+        before = client.cluster.streams(["grows"])["grows"].settings
+        for change in (
+            partial(client.cluster.add_partitions, "grows", 2),
+            partial(client.cluster.edit_stream, "grows", add_subjects="secret.b", compact_enabled=True),
+            partial(client.cluster.edit_stream, "grows", nats_plain=True),
+            partial(client.cluster.edit_stream, "orders", nats_zero_suffix=True),
+        ):
+            with pytest.raises(RpcError, match="was not changed, because NATS refuses"):
+                change()
+        stream = client.stream("grows")
+        assert (list(stream.subjects), len(stream.partitions)) == (["grows"], 1)
+        assert client.cluster.streams(["grows"])["grows"].settings == before
+        assert not problems(servers[0])
+
+
+def permitting(subscribe):
+    rights = f'{{ publish: ">", subscribe: {subscribe} }}'
+    return (
+        f"no_auth_user: u\nauthorization {{ users = [ {{ user: u, password: p, permissions: {rights} }} ] }}"
+    )
+
+
+def test_streams_that_need_no_further_permission_are_created(tmp_path):
+    nats = permitting('{ allow: ["liftbridge-default.>", "jobs workers"] }')
+    with Server(tmp_path, nats=nats) as server, sync.connect(server.address) as client:
+        with pytest.raises(RpcError, match="--no-nats-copies"):
+            client.create_stream("direct")
+        with pytest.raises(RpcError, match="was not created"):
+            client.create_stream("direct", "named", nats_copies=False)
+        client.create_stream("direct", partitions=2, nats_copies=False)
+        assert not problems(server)
+        assert "stores no messages from NATS clients on 'direct'" in " ".join(notices(server))
+        assert client.publish("direct", b"x", partition=1).offset == 0
+        with pytest.raises(RpcError, match="was not changed, because NATS refuses"):
+            client.cluster.edit_stream("direct", nats_copies=True)
+        for name in ("first", "second"):
+            client.create_stream(name, "jobs", group="workers")
+
+
+def test_revoked_subjects_are_reported_and_the_streams_still_exist(tmp_path):
+    servers = Servers(tmp_path, 1, NO_FAILOVER)
+    servers.nats.config = permitting('{ allow: ">" }')
+    with servers, sync.connect(servers[0].address) as client:
+        client.create_stream("orders", partitions=2)
+        reload(servers.nats, permitting('{ deny: "orders.0" }'))
+        (notice,) = until(lambda: notices(servers[0]))
+        assert "liftbridge stream edit orders --no-nats-zero-suffix" in notice
+        assert client.publish("orders", b"x", partition=0).offset == 0
+        assert not problems(servers[0])
+        with pytest.raises(StreamExistsError):
+            client.create_stream("orders", partitions=2)
+        client.cluster.edit_stream("orders", nats_zero_suffix=False)
+        until(lambda: not notices(servers[0]))

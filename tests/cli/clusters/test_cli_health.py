@@ -5,17 +5,18 @@ from __future__ import annotations
 import pytest
 from calls import TIMEOUT, create, publish
 from cli_support import cli
+from nats_connections import reload
 from operating import Operator
 from ports import free_port
 from servers import NO_FAILOVER, Servers, until
 
 from liftbridge.proto import api_pb2
 
-# The servers may not subscribe to `secret.>`.
+# The servers may not subscribe to `other.>`.
 NATS = """
 no_auth_user: lift
 authorization { users = [ { user: lift, password: lift, permissions: {
-  publish: ">", subscribe: { allow: ">", deny: "secret.>" }
+  publish: ">", subscribe: { allow: ">", deny: "other.>" }
 } } ] }
 """
 
@@ -37,6 +38,7 @@ def table(server, *command: str, status: int = 0) -> dict[str, list[str]]:
 
 def test_any_server_reports_partitions_without_messages_from_nats(two):
     name = create(two[0].api(), "audit", subject="secret.audit", partitions=2)
+    reload(two.nats, NATS.replace("other.>", "secret.>"))
     for operator in map(Operator, two.all):
         until(lambda operator=operator: len(operator.DescribeStreams(streams=[name]).problems) == 2)
     (status,) = cli(two[0], "cluster", "status", "--json", status=10).documents

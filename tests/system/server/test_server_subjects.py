@@ -258,7 +258,7 @@ def users(denied):
 
 def test_subjects_survive_refusals_and_restarts(tmp_path):
     with (
-        Nats(tmp_path / "nats", users("b")) as nats,
+        Nats(tmp_path / "nats", users("nothing")) as nats,
         Server(tmp_path / "server", {"nats.servers": [nats.url]}, embedded=False) as server,
     ):
         server.nats_url = nats.url
@@ -268,7 +268,8 @@ def test_subjects_survive_refusals_and_restarts(tmp_path):
                 return client.cluster.streams(["s"])["s"].partitions[0].problem
 
             client.create_stream("s", ["a", "b", "c.*"])
-            assert "NATS does not deliver 'b'" in problem().reason
+            reload(nats, users("b"))
+            assert "NATS does not deliver 'b'" in until(problem).reason
             client.publish("s", b"end")  # the first subject works
             client.cluster.edit_stream("s", add_subjects="c.>")
             nats.config = users("nothing")

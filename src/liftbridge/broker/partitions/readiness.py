@@ -21,6 +21,7 @@ import trio
 
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.ready_request import READY, about_partitions
+from liftbridge.broker.partitions.replica.subscribing import unneeded_subjects
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
@@ -104,15 +105,22 @@ class LeaderReadinessWaiter:
         yield from self.zero_subject_warnings([stream])
 
     def zero_subject_warnings(self, streams: Iterable[StreamRecord]) -> Iterator[str]:
-        """Yield a warning for each `<subject>.0` that NATS refuses to deliver to a partition leader here.
+        """Yield a notice for each subject that NATS refuses to a leader here, but that may well be unused.
 
-        NATS permissions that were written for an earlier release do not include this subject. The refusal is
-        only a warning, because reporting it as a partition problem would mark a working cluster as unhealthy.
+        These are `<subject>.0`, which NATS permissions for an earlier release do not include, and the subject
+        of a stream that needs no NATS. A partition problem would mark a working cluster as unhealthy.
         """
         refused = self._ingest.subscriptions.missing
         own = self._controller.broker
         for stream in streams if refused else ():
-            for subject in stream.zero_subjects if stream.partitions[0].leader == own else ():
+            if stream.partitions[0].leader != own:
+                continue
+            if stream.subject in refused and unneeded_subjects(stream, 0):
+                yield (
+                    f"stream {stream.name!r} stores no messages from NATS clients on {stream.subject!r}, "
+                    f"because NATS refuses the subscription: {refused[stream.subject]}"
+                )
+            for subject in stream.zero_subjects:
                 # If NATS refuses the main subject too, the partition already reports a problem.
                 if subject in refused and subject.removesuffix(".0") not in refused:
                     yield (

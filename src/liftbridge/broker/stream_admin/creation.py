@@ -6,6 +6,8 @@ Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_
 from __future__ import annotations
 
 import logging
+import uuid
+from dataclasses import replace
 
 import trio
 
@@ -13,6 +15,7 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_admin.subject_check import SubjectCheck, unplaced_partitions
 from liftbridge.broker.stream_info.warnings import warn_about_overlap, warn_about_retention
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import StreamRecord, settings_of_request, subjects_of_request
@@ -39,12 +42,14 @@ class StreamCreator:
         self._replicas = services[PartitionService].replicas
         self._readiness = services[PartitionService].readiness
         self._queues = queues
+        self._subjects = SubjectCheck(services)
 
     async def create(self, request: api_pb2.CreateStreamRequest) -> api_pb2.CreateStreamResponse:
         if lack := self._replicas.lack_of_room(request.partitions):
             await self._controller.refresh()
             self._controller.state.check_name_is_free(request.name)  # an existing stream needs no room
             raise rpc_error(Reason.RESOURCE_EXHAUSTED, lack)
+        await self._check_subjects(request)
         subject, *more_subjects = subjects_of_request(request)
         settings = settings_of_request(request)
         stream = await self._controller.catalog.create_stream(
@@ -67,6 +72,36 @@ class StreamCreator:
         with trio.move_on_after(LEADER_TIMEOUT):
             warnings += await self._readiness.wait(stream)
         return api_pb2.CreateStreamResponse(warnings=warnings, replicated=stream.settings.is_replicated)
+
+    async def _check_subjects(self, request: api_pb2.CreateStreamRequest) -> None:
+        if request.name in self._controller.state.streams:
+            return  # programs repeat the creation at every start, and have to learn that the stream exists
+        subjects = subjects_of_request(request)
+        settings = settings_of_request(request)
+        count = self._controller.catalog.check_creation(
+            name=request.name,
+            subjects=subjects,
+            group=request.group,
+            partitions=request.partitions,
+            settings=settings,
+            is_copy=False,
+        )
+        stream = StreamRecord(
+            request.name,
+            subjects[0],
+            request.group,
+            uuid.uuid4(),
+            0,
+            replace(settings, nats_zero_suffix=settings.nats_zero_suffix is not False),
+            unplaced_partitions(count),
+            more_subjects=tuple(subjects[1:]),
+        )
+        try:
+            await self._subjects.check(None, stream)
+        except MetadataError:
+            await self._controller.refresh()
+            self._controller.state.check_name_is_free(request.name)
+            raise
 
     async def add_partitions(
         self, request: cluster_pb2.AddPartitionsRequest
@@ -98,6 +133,10 @@ class StreamCreator:
             placed = self._controller.catalog.place_partitions(state, partitions - first, factor, stream)
             return AddPartitionsOperation(name, stream.stream_id, first, placed)
 
+        await self._controller.refresh()
+        if operation(self._controller.state) is not None:
+            before = self._controller.state.stream(name)
+            await self._subjects.check(before, replace(before, partitions=unplaced_partitions(partitions)))
         stream = await self._controller.change(operation)
         if stream is not None:
             assert isinstance(stream, StreamRecord), stream

@@ -21,6 +21,7 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.dead_letters import extend_retention, follow_durability
 from liftbridge.broker.requests import TEXT, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_admin.subject_check import SubjectCheck
 from liftbridge.broker.stream_info.settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.broker.stream_info.warnings import (
     warn_about_overlap,
@@ -47,6 +48,17 @@ LEADER_TIMEOUT = 5.0
 APPLY_TIMEOUT = 2.0
 
 
+def requested_changes(
+    stored_defaults: StreamSettings, request: cluster_pb2.EditStreamRequest | cluster_pb2.PlanStreamEditRequest
+) -> tuple[StreamSettings, tuple[str, ...]]:
+    """Return the settings that a request stores, and the names of those that it removes."""
+    settings = requested_settings(request.settings)
+    reset = requested_resets(request.reset)
+    defaults = stored_defaults.given()
+    stored = {name: defaults[name] for name in reset if name in defaults and name not in settings.given()}
+    return replace(settings, **stored), tuple(name for name in reset if name not in stored)
+
+
 class StreamEditor:
     """The handler of `EditStream`. It raises MetadataError, with the code INTERNAL without a controller."""
 
@@ -58,22 +70,18 @@ class StreamEditor:
         self._readiness = services[PartitionService].readiness
         self._cleaner = services[MaintenanceService].cleaner
         self._storage = services[StorageService]
+        self._subjects = SubjectCheck(services)
         self.keying = StreamKeying(services)
         self._requests.serve(TRY_RETENTION, self._try_retention)
 
     async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.EditStreamResponse:
         """Change the settings and subjects of a stream, and return those now in effect on this server.
 
-        Waits for the leaders to subscribe to any new subjects, and warns if they do not or NATS refuses.
+        Waits for the leaders to subscribe to any new subjects, and warns if they do not.
         """
         added = tuple(request.add_subjects)
         removed = tuple(request.remove_subjects)
-        settings = requested_settings(request.settings)
-        reset = requested_resets(request.reset)
-        defaults = self._controller.catalog.stored_defaults.given()
-        stored = {name: defaults[name] for name in reset if name in defaults and name not in settings.given()}
-        settings = replace(settings, **stored)
-        reset = tuple(name for name in reset if name not in stored)
+        settings, reset = requested_changes(self._controller.catalog.stored_defaults, request)
 
         def operation(state: ClusterState) -> EditStreamOperation:
             stream = state.stream(request.stream)
@@ -86,6 +94,8 @@ class StreamEditor:
                 stream.name, stream.stream_id, settings, reset, guarantees, added, removed
             )
 
+        if added or any(name.startswith("nats_") for name in (*settings.given(), *reset)):
+            await self._check_subjects(operation)
         if settings.uses_private_subjects:
             await self._subscribe_privately(operation)
         stream = await (self.keying.make_keyed if settings.keyed else self._controller.change)(operation)
@@ -119,6 +129,19 @@ class StreamEditor:
         ):
             warnings += warn_about_retention(self._config, stream)
         return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
+
+    async def _check_subjects(self, edit: Callable[[ClusterState], EditStreamOperation]) -> None:
+        await self._controller.refresh()
+        state = self._controller.state
+        state.check(operation := edit(state))
+        stream = state.stream(operation.name)
+        more = dict.fromkeys((*stream.more_subjects, *operation.add_subjects))
+        after = replace(
+            stream,
+            settings=edited(stream.settings, operation.settings, operation.reset),
+            more_subjects=tuple(each for each in more if each not in operation.remove_subjects),
+        )
+        await self._subjects.check(stream, after)
 
     async def _warn_about_full_disks(self, stream: StreamRecord) -> list[str]:
         """Return a warning for each server that lacks the space to apply the size limits of a stream."""

@@ -11,12 +11,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
 
 import trio
 
-from liftbridge.native._wire import NatsParser, SubscriptionSink
+from liftbridge.native._wire import DiscardingSink, NatsParser, SubscriptionSink
 from liftbridge.net.nats.link import FLUSH_TIMED_OUT, LinkSet, NatsLink
-from liftbridge.net.nats.subscriptions import SubscriptionTable
+from liftbridge.net.nats.subscriptions import SubscriptionTable, is_at_limit
 
 
 class NatsPermissionError(Exception):
@@ -107,6 +108,25 @@ class NatsSubscriber:
         await link.wait_answer(link.pings[-1])
         if link.displacements != displacements and link.pings:
             await link.wait_answer(link.pings[-1])  # for the second attempts
+
+    async def find_forbidden(self, subjects: Collection[str], queue: str) -> dict[str, str]:
+        """Try subscriptions, and return the subjects that NATS forbids, with its reasons.
+
+        A limit on the number of subscriptions forbids no subject, and neither does a missing answer. The
+        messages that arrive meanwhile are dropped.
+        """
+        answers: dict[str, str] = {}
+        sink = DiscardingSink()
+        sids = [
+            self.request(subject, sink, queue, partial(answers.__setitem__, subject), is_optional=True)
+            for subject in subjects
+        ]
+        try:
+            await self.wait_answers()
+        finally:
+            for sid in sids:
+                self.unsubscribe(sid)
+        return {subject: why for subject, why in answers.items() if why and not is_at_limit(why)}
 
     def set_optional(self, sid: int, *, is_optional: bool) -> None:
         """Say whether a subscription gives way to others at NATS's limit (`subscriptions.py`)."""

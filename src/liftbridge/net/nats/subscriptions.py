@@ -161,7 +161,7 @@ class SubscriptionTable:
 
     def displaced_by(self, subscription: NatsSubscription, refusal: str) -> NatsSubscription | None:
         """Return the optional subscription that has to give way after this refusal, if any."""
-        if subscription.is_optional or subscription.sid not in self._by_sid or _LIMIT not in refusal.lower():
+        if subscription.is_optional or subscription.sid not in self._by_sid or not is_at_limit(refusal):
             return None
         return next(reversed(self._optional.values()), None)
 
@@ -237,6 +237,11 @@ class SubscriptionTable:
             )
         if taken:
             self._log.info("NATS delivers again: %s", _join_limited(taken, ", "))
+
+
+def is_at_limit(refusal: str) -> bool:
+    """Return whether NATS has refused a subscription because there are too many."""
+    return _LIMIT in refusal.lower()
 
 
 def _explain(text: str) -> str:

@@ -16,12 +16,25 @@ from liftbridge.broker.partition_health import (
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.nats.plain_subjects import plain_route, private_prefix, private_subject
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
+from liftbridge.core.metadata.model import StreamRecord
 
 
 def new_queue_group(replica: ReplicaLog) -> str:
     """Return the stream's load-balance group, or else a queue group that no other subscription is in."""
     stream = replica.stream
     return stream.group or f"{stream.stream_id}.{replica.metadata.id}.{secrets.token_hex(8)}"
+
+
+def unneeded_subjects(stream: StreamRecord, partition_id: int) -> tuple[str, ...]:
+    """Return the subjects of a partition that NATS may refuse because the stream does not need NATS.
+
+    A stream for which nobody names a subject records its own name. Without `nats-copies`, the messages of
+    gRPC clients do not pass through that subject either.
+    """
+    if stream.settings.nats_copies is not False or stream.subject != stream.name:
+        return ()
+    zero = f"{stream.subject}.0"
+    return stream.partition_subject(partition_id), *([zero] if zero in stream.zero_subjects else [])
 
 
 def adjust(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> None:
@@ -73,8 +86,8 @@ def describe_subscription_errors(replica: ReplicaLog, subscriptions: NatsSubscri
     stream = replica.stream
     number = replica.metadata.id
     texts = {subject: f"NATS does not deliver {subject!r}: {why}" for subject, why in refused.items()}
-    for subject in stream.zero_subjects:
-        texts.pop(subject, None)  # only a warning; see `zero_subject_warnings` in `readiness.py`
+    for subject in (*stream.zero_subjects, *unneeded_subjects(stream, number)):
+        texts.pop(subject, None)  # only a notice; see `zero_subject_warnings` in `readiness.py`
     route = plain_route(replica.settings.namespace, stream)
     private = texts.pop(private_subject(route, number), "") if route else ""
     is_needed = stream.settings.uses_private_subjects
