@@ -9,13 +9,13 @@ import re
 import shlex
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import harness
 import no_sync
-from calls import TIMEOUT
+from calls import TIMEOUT, until
 from command_runner import CommandRunner
 from harness import Done, Server, start_command
 
@@ -90,10 +90,15 @@ def started(server: Server, *arguments: str, prepare: str = "") -> Iterator[Any]
 
 
 def on_terminal(
-    server: Server, *arguments: str, typed: bytes = b"", output: int | None = None, **variables: str
+    server: Server,
+    *arguments: str,
+    typed: bytes = b"",
+    output: int | None = None,
+    when_asked: Callable[[], object] | None = None,
+    **variables: str,
 ) -> tuple[int, str]:
     """Run a command on a terminal of its own, but for its output if that is a file; returns its status and
-    everything it showed on the terminal."""
+    everything it showed on the terminal. `when_asked` is called between a question and the answer."""
     parent, child = pty.openpty()
     process = start_command(
         arguments,
@@ -112,6 +117,9 @@ def on_terminal(
     reader = threading.Thread(target=read, daemon=True)
     reader.start()
     try:
+        if when_asked is not None:
+            until(lambda: b"[y/N]" in shown)
+            when_asked()
         os.write(parent, typed)
         status = process.wait(TIMEOUT)
         reader.join(TIMEOUT)

@@ -44,8 +44,10 @@ from liftbridge.client._cluster.readers import (
 )
 from liftbridge.client._cluster.streams import (
     PartitionContents,
+    PlannedRemoval,
     PurgedPartition,
     StreamDescription,
+    StreamEditPlan,
     StreamSettings,
 )
 from liftbridge.client._cluster.upgrades import UpgradeStatus
@@ -121,7 +123,9 @@ __all__ = [
     "PlacementRisk",
     "Problem",
     "StreamDescription",
+    "StreamEditPlan",
     "StreamSettings",
+    "PlannedRemoval",
     "PurgedPartition",
     "Erasure",
     "PendingErasure",

@@ -46,6 +46,7 @@ from liftbridge.log.promise import LogPromise
 from liftbridge.log.range_repair import ReplicaBatchRange
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange, RecoveredLog, begin_encryption, recover
+from liftbridge.log.removal_forecast import RemovalForecast
 from liftbridge.log.repair import LogRepairer
 from liftbridge.log.resources import SharedLogResources
 from liftbridge.log.retention import LogRetention
@@ -95,7 +96,7 @@ class Log(LogBase):
         self.copies = SetAsideCopies(state, lock, tuple(filter(is_set_aside, recovered.names)))
         self.retention = LogRetention(state, writer, reader, holes, lock, removed)
 
-    # These four components have no state. They are created for each use, so that idle logs need less memory.
+    # These five components have no state. They are created for each use, so that idle logs need less memory.
 
     @property
     def truncation(self) -> LogTruncator:
@@ -112,6 +113,10 @@ class Log(LogBase):
     @property
     def compaction(self) -> LogCompactor:
         return LogCompactor(self._state, self.writer, self.reader, self._maintenance)
+
+    @property
+    def forecast(self) -> RemovalForecast:
+        return RemovalForecast(self._state, self.reader)
 
     @property
     def erasure(self) -> LogEraser:

@@ -78,6 +78,9 @@ class ClusterServicer(purerpc.Servicer):
     async def EditStream(self, input_message):
         raise NotImplementedError()
 
+    async def PlanStreamEdit(self, input_message):
+        raise NotImplementedError()
+
     async def PurgeStream(self, input_message):
         raise NotImplementedError()
 
@@ -318,6 +321,15 @@ class ClusterServicer(purerpc.Servicer):
             )
         )
         service_obj.add_method(
+            "PlanStreamEdit",
+            self.PlanStreamEdit,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.PlanStreamEditRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.PlanStreamEditResponse,
+            )
+        )
+        service_obj.add_method(
             "PurgeStream",
             self.PurgeStream,
             purerpc.RPCSignature(
@@ -551,6 +563,14 @@ class ClusterStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.EditStreamRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.EditStreamResponse,
+            )
+        )
+        self.PlanStreamEdit = self._client.get_method_stub(
+            "PlanStreamEdit",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.PlanStreamEditRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.PlanStreamEditResponse,
             )
         )
         self.PurgeStream = self._client.get_method_stub(

@@ -549,6 +549,38 @@ class EditStreamResponse(_message.Message):
     warnings: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., subjects: _Optional[_Iterable[str]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class PlanStreamEditRequest(_message.Message):
+    __slots__ = ("stream", "settings", "reset")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    RESET_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    settings: StreamSettings
+    reset: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, stream: _Optional[str] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., reset: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class PlannedRemoval(_message.Message):
+    __slots__ = ("partition", "first", "removed", "compacted")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
+    COMPACTED_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    first: int
+    removed: int
+    compacted: int
+    def __init__(self, partition: _Optional[int] = ..., first: _Optional[int] = ..., removed: _Optional[int] = ..., compacted: _Optional[int] = ...) -> None: ...
+
+class PlanStreamEditResponse(_message.Message):
+    __slots__ = ("partitions", "uncounted", "retention_max_age")
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    UNCOUNTED_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_MAX_AGE_FIELD_NUMBER: _ClassVar[int]
+    partitions: _containers.RepeatedCompositeFieldContainer[PlannedRemoval]
+    uncounted: _containers.RepeatedScalarFieldContainer[int]
+    retention_max_age: int
+    def __init__(self, partitions: _Optional[_Iterable[_Union[PlannedRemoval, _Mapping]]] = ..., uncounted: _Optional[_Iterable[int]] = ..., retention_max_age: _Optional[int] = ...) -> None: ...
+
 class PurgeStreamRequest(_message.Message):
     __slots__ = ("stream", "partitions", "before_offset", "before_time", "everything", "before_offsets", "dry_run")
     STREAM_FIELD_NUMBER: _ClassVar[int]

@@ -185,6 +185,10 @@ ROWS = {
         "EditStream",
         changes=True,
     ),
+    "/liftbridge.cluster.Cluster/PlanStreamEdit": Row(
+        cluster.PlanStreamEditRequest(stream="s", settings=cluster.StreamSettings(compact_enabled=True)),
+        "EditStream",
+    ),
     "/liftbridge.cluster.Cluster/ExplainMessage": Row(
         cluster.ExplainMessageRequest(stream="s", partition=0), "ExplainMessage"
     ),

@@ -24,6 +24,7 @@ from liftbridge.broker.status.explaining import ExplainHandler
 from liftbridge.broker.status.reports import HealthReportCollector
 from liftbridge.broker.status.stream_readers import DescribeReadersHandler
 from liftbridge.broker.stream_admin.creation import StreamCreator
+from liftbridge.broker.stream_admin.edit_plans import StreamEditPlanner
 from liftbridge.broker.stream_admin.editing import StreamEditor
 from liftbridge.broker.stream_admin.purging import StreamPurger
 from liftbridge.broker.stream_info.describer import StreamDescriber
@@ -41,6 +42,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         *,
         creator: StreamCreator,
         editor: StreamEditor,
+        edit_planner: StreamEditPlanner,
         purger: StreamPurger,
         reports: HealthReportCollector,
         describer: StreamDescriber,
@@ -68,6 +70,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self._mirrors = services[MirrorService]
         self._creator = creator
         self._editor = editor
+        self._edit_planner = edit_planner
         self._purger = purger
         self._inventories = InventoryCollector(
             self._controller, services[PartitionService].replicas, services[ClusterService].cluster.requests
@@ -207,6 +210,11 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self, input_message: cluster_pb2.EditStreamRequest, request: RpcRequest
     ) -> cluster_pb2.EditStreamResponse:
         return await self._editor.edit(input_message)
+
+    async def PlanStreamEdit(
+        self, input_message: cluster_pb2.PlanStreamEditRequest, request: RpcRequest
+    ) -> cluster_pb2.PlanStreamEditResponse:
+        return await self._edit_planner.plan(input_message)
 
     async def ExplainMessage(
         self, input_message: cluster_pb2.ExplainMessageRequest, request: RpcRequest

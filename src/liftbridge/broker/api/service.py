@@ -62,6 +62,7 @@ from liftbridge.broker.status.reports import HealthReportCollector
 from liftbridge.broker.status.stream_readers import DescribeReadersHandler
 from liftbridge.broker.status.unattended import UnattendedWorkCollector, of_groups, of_queues
 from liftbridge.broker.stream_admin.creation import StreamCreator
+from liftbridge.broker.stream_admin.edit_plans import StreamEditPlanner
 from liftbridge.broker.stream_admin.editing import StreamEditor
 from liftbridge.broker.stream_admin.former_age_limit import FormerAgeLimit
 from liftbridge.broker.stream_admin.purging import StreamPurger
@@ -104,6 +105,7 @@ class ApiService(BaseServerService):
         controller = self._cluster_service.controller
         self._groups = ConsumerGroupManager(controller, services.config.groups)
         self._editor = StreamEditor(services)
+        self._edit_planner = StreamEditPlanner(services)
         self._purger = StreamPurger(services)
         self._erasing = EraseHandler(services)
         self._describer = StreamDescriber(services)
@@ -206,6 +208,7 @@ class ApiService(BaseServerService):
             services,
             creator=creator,
             editor=self._editor,
+            edit_planner=self._edit_planner,
             purger=self._purger,
             reports=self._reports,
             describer=self._describer,

@@ -49,7 +49,8 @@ APPLY_TIMEOUT = 2.0
 
 
 def requested_changes(
-    stored_defaults: StreamSettings, request: cluster_pb2.EditStreamRequest | cluster_pb2.PlanStreamEditRequest
+    stored_defaults: StreamSettings,
+    request: cluster_pb2.EditStreamRequest | cluster_pb2.PlanStreamEditRequest,
 ) -> tuple[StreamSettings, tuple[str, ...]]:
     """Return the settings that a request stores, and the names of those that it removes."""
     settings = requested_settings(request.settings)

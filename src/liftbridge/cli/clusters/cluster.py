@@ -342,6 +342,8 @@ def _confirm_unclean_election(options: argparse.Namespace) -> int | None:
         "Another leader may lack some of them. They are then lost, even if these servers come back.\n"
         "If one of them can be started, start it instead. Elect other leaders?"
     )
+    # The answer covers only these partitions, and not those that lose their leaders in the meantime.
+    options.partition = [partition.partition for partition in leaderless]
     return confirm(options, question, "changed")
 
 

@@ -170,12 +170,17 @@ def run_local(
     return ExitStatus.OK
 
 
+def will_ask(options: argparse.Namespace) -> bool:
+    """Return whether `confirm` asks, which it does only on a terminal."""
+    return not (options.yes or options.json) and sys.stdin.isatty() and sys.stderr.isatty()
+
+
 def confirm(options: argparse.Namespace, question: str, done: str) -> int | None:
     """Ask for confirmation on a terminal, unless --yes was given. Return None to proceed, or an exit status.
 
     Call this before connecting, because the prompt would block the connection's keepalives.
     """
-    if options.yes or options.json or not (sys.stdin.isatty() and sys.stderr.isatty()):
+    if not will_ask(options):
         return None
     sys.stderr.write(f"{question} [y/N] ")
     sys.stderr.flush()

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import argparse
-from contextlib import suppress
-from datetime import timedelta
+from typing import Any
 
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
+from liftbridge.admin.streams.removal import (
+    PurgePlan,
+    Removal,
+    check_edit,
+    lost_delayed_jobs,
+    plan_edit,
+    plan_purge,
+    purge_before,
+)
 from liftbridge.admin.values import purge_limit, subject_list
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import argument
-from liftbridge.cli.common.session import add_yes, run_confirmed
+from liftbridge.cli.common.session import add_yes, confirm, run, will_ask
 from liftbridge.cli.streams.settings import EDITABLE, add_settings, settings_document, shown_settings
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
-from liftbridge.util.formatting import duration_text
 
 _NAMES = [name.replace("_", "-") for name in EDITABLE]
 
@@ -40,13 +47,42 @@ def add_edit(parser: argparse.ArgumentParser) -> None:
             metavar="SUBJECT",
             help=f"{text}; may be repeated",
         )
+    add_yes(parser)
     add_settings(parser, text="Settings that are not given stay unchanged.", create=False)
 
 
-async def edit(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
-    """Change settings and subjects, and print those that have changed."""
+def _ask(options: argparse.Namespace, removal: Removal, question: str, done: str) -> int | None:
+    """Show a removal and ask. Return None to proceed, or an exit status."""
+    return confirm(options, "\n".join(map(plain, [*removal.sentences(), question])), done)
+
+
+def _requested_changes(options: argparse.Namespace) -> tuple[dict[str, Any], list[str]]:
     changes = {name: getattr(options, name) for name in EDITABLE if getattr(options, name) is not None}
-    reset = [name.replace("-", "_") for name in options.reset]
+    return changes, [name.replace("-", "_") for name in options.reset]
+
+
+def edit_command(options: argparse.Namespace) -> int:
+    if not will_ask(options):
+        return run(options, _edit, short=True)
+    plans: list[Removal] = []
+
+    async def plan(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+        plans.append(await plan_edit(client, options.name, *_requested_changes(options)))
+        if not plans[0].needs_consent:
+            await _edit(options, client, output)
+
+    async def edit(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+        await check_edit(client, plans[0], *_requested_changes(options))
+        await _edit(options, client, output)
+
+    if (status := run(options, plan, short=True)) or not plans[0].needs_consent:
+        return status
+    return _ask(options, plans[0], "Change the stream?", "changed") or run(options, edit, short=True)
+
+
+async def _edit(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+    """Change settings and subjects, and print those that have changed."""
+    changes, reset = _requested_changes(options)
     added = options.add_subject or []
     removed = options.remove_subject or []
     if not (changes or reset or added or removed):
@@ -56,8 +92,9 @@ async def edit(options: argparse.Namespace, client: lc.Client, output: CommandOu
     settings = await client.cluster.edit_stream(
         options.name, **changes, reset=reset, add_subjects=added, remove_subjects=removed
     )
-    if "retention_max_age" in {*changes, *reset} and settings.retention_max_age:
-        await _warn_of_delayed_jobs(client, output, options.name, settings.retention_max_age)
+    if "retention_max_age" in {*changes, *reset}:
+        for text in await lost_delayed_jobs(client, options.name, settings.retention_max_age):
+            output.note(text)
     if options.name.endswith(DEAD_LETTER_SUFFIX) and any(
         changes[name] for name in changes if name.startswith("retention_")
     ):
@@ -76,19 +113,6 @@ async def edit(options: argparse.Namespace, client: lc.Client, output: CommandOu
     for flag, value, whose in shown_settings(settings):
         if flag.replace("-", "_") in {*changes, *reset}:
             output.line(f"    {flag} {value}{' (as the server has it)' if whose == 'server' else ''}")
-
-
-async def _warn_of_delayed_jobs(
-    client: lc.Client, output: CommandOutput, name: str, retention: timedelta
-) -> None:
-    """Warn if the new retention removes delayed jobs before they are due."""
-    with suppress(lc.RpcError):  # the server may not support queues, or the client may lack permission
-        for queue in await client.cluster.queues(name):
-            if (delay := timedelta(seconds=queue.longest_delay)) > retention:
-                output.note(
-                    f"queue {queue.group!r} has jobs with a delay of {duration_text(delay)}, and this "
-                    "retention removes them before they are due; raise --retention-max-age to keep them"
-                )
 
 
 async def _check_recorded(client: lc.Client, name: str, subjects: list[str]) -> None:
@@ -117,20 +141,34 @@ def add_purge(parser: argparse.ArgumentParser) -> None:
 
 
 def purge_command(options: argparse.Namespace) -> int:
-    question = f"Remove {'all' if options.all else 'these'} messages of stream {plain(options.name)}?"
-    return run_confirmed(options, _purge, None if options.dry_run else question, "removed")
+    if options.dry_run or not will_ask(options):
+        return run(options, _purge, short=True)
+    plans: list[PurgePlan] = []
+
+    async def plan(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+        plans.append(await plan_purge(client, options.name, options.before, options.partition))
+        if not plans[0].removal.needs_consent:
+            _print_purged(options, plans[0].partitions, output)
+
+    async def purge(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+        await plans[0].carry_out(client)
+        _print_purged(options, plans[0].partitions, output)
+
+    if (status := run(options, plan, short=True)) or not plans[0].removal.needs_consent:
+        return status
+    return _ask(options, plans[0].removal, "Remove them?", "removed") or run(options, purge, short=True)
 
 
 async def _purge(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
-    before = options.before
-    purged = await client.cluster.purge_stream(
-        options.name,
-        before_offset=before if isinstance(before, int) else None,
-        before_time=None if isinstance(before, int) else before,
-        everything=options.all,
-        partitions=options.partition,
-        dry_run=options.dry_run,
+    purged = await purge_before(
+        client, options.name, options.before, options.partition, dry_run=options.dry_run
     )
+    _print_purged(options, purged, output)
+
+
+def _print_purged(
+    options: argparse.Namespace, purged: tuple[lc.PurgedPartition, ...], output: CommandOutput
+) -> None:
     if output.as_json:
         partitions = [
             {"partition": each.partition, "first_offset": each.first_offset, "removed": each.removed}

@@ -37,7 +37,7 @@ from liftbridge.cli.common.session import (
     completes,
     run_confirmed,
 )
-from liftbridge.cli.streams.changes import add_edit, add_purge, edit, purge_command
+from liftbridge.cli.streams.changes import add_edit, add_purge, edit_command, purge_command
 from liftbridge.cli.streams.copy import add_copy
 from liftbridge.cli.streams.erasure import add_delete_message, add_erase_key
 from liftbridge.cli.streams.info import show
@@ -76,7 +76,8 @@ def parser() -> argparse.ArgumentParser:
     change = actions.add_parser("edit", help="change the settings and subjects of a stream")
     _add_name(change)
     add_edit(change)
-    add_client_action(change, edit)
+    add_connection(change)
+    change.set_defaults(run=edit_command)
 
     clear = actions.add_parser("purge", help="remove the oldest messages of a stream, or all of them")
     _add_name(clear)

@@ -146,6 +146,31 @@ class PurgedPartition:
     """The number of purged offsets. Compaction may already have removed some of their messages."""
 
 
+@dataclass(frozen=True, slots=True)
+class PlannedRemoval:
+    """The stored messages that an edit would remove from one partition. The counts are upper bounds."""
+
+    partition: int
+    first_offset: int
+    """The lowest offset that the new retention limits let stay."""
+    removed: int
+    """The number of messages below `first_offset`."""
+    compacted: int = 0
+    """The number of messages from `first_offset` on that compaction would remove."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamEditPlan:
+    """The result of `Cluster.plan_stream_edit`."""
+
+    partitions: tuple[PlannedRemoval, ...]
+    """The partitions that would lose messages."""
+    uncounted: tuple[int, ...]
+    """The partitions that may lose messages too, but are paused or have no leader that answers."""
+    retention_max_age: timedelta | None
+    """The new age limit, or None if the edit does not lower it."""
+
+
 class ClusterStreamAdminMixin(ClusterMixinBase):
     """The stream methods of `Cluster`."""
 
@@ -228,6 +253,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
 
         The arguments that are not listed below are those of `create_stream`, and None leaves a setting
         unchanged. A new compression applies only to new segments. Encryption cannot be changed.
+        `plan_stream_edit` counts the messages that a lower limit or compaction would remove.
 
         Args:
             keyed: True makes the stream keyed, if every stored key is in its partition. This is permanent.
@@ -254,6 +280,44 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
         check_edited(request, response)
         log_warnings(response)
         return settings_of(response.settings)
+
+    async def plan_stream_edit(
+        self,
+        name: str,
+        settings: Mapping[str, Any],
+        *,
+        reset: Collection[str] = (),
+        timeout: float | None = None,
+    ) -> StreamEditPlan:
+        """Count the stored messages that `edit_stream` would remove, without changing anything.
+
+        An edit removes messages if it lowers a retention limit, or turns on compaction or tombstones.
+
+        Args:
+            settings: The settings to change, by the names of the arguments of `edit_stream`.
+            reset: As in `edit_stream`.
+
+        Raises:
+            ValueError: There is no such setting.
+            NotFoundError: The stream does not exist.
+            InvalidArgumentError: The server rejects a setting.
+            UnsupportedError: The server is older than release 0.10.0.
+        """
+        if unknown := settings.keys() - SETTINGS.keys():
+            raise ValueError(f"streams have no setting {min(unknown)!r}")
+        request = cluster_pb2.PlanStreamEditRequest(
+            stream=name, settings=cluster_pb2.StreamSettings(**requested(settings)), reset=sorted(reset)
+        )
+        response = await self._call("PlanStreamEdit", request, timeout)
+        return StreamEditPlan(
+            tuple(
+                PlannedRemoval(each.partition, each.first, each.removed, each.compacted)
+                for each in response.partitions
+                if each.removed or each.compacted
+            ),
+            tuple(response.uncounted),
+            response.retention_max_age * _MILLISECOND or None,
+        )
 
     async def purge_stream(
         self,

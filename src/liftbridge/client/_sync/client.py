@@ -439,6 +439,7 @@ class Cluster(_SyncWrapper[cluster.Cluster]):
     restore_state = _blocking(cluster.Cluster.restore_state)
     restore_messages = _blocking(cluster.Cluster.restore_messages)
     edit_stream = _blocking(cluster.Cluster.edit_stream)
+    plan_stream_edit = _blocking(cluster.Cluster.plan_stream_edit)
     purge_stream = _blocking(cluster.Cluster.purge_stream)
     delete_message = _blocking(cluster.Cluster.delete_message)
     erase_key = _blocking(cluster.Cluster.erase_key)
