@@ -118,7 +118,7 @@ def test_a_purge_says_before_what_it_removes(console, stubs):
     for number in range(5):
         publish(stubs, "purged", b"%d" % number)
     preview = console.post("preview/purge-stream", name="purged", before="3")
-    assert preview["plan"] == {"removed": 3, "partitions": 1}
+    assert preview["plan"]["sentences"] == ["Up to 3 messages of stream 'purged' would be removed for good."]
     console.do("purge-stream", name="purged", before="3")
     assert values(stubs, "purged", 2) == [b"3", b"4"]
     console.do("purge-stream", name="purged", everything=True)

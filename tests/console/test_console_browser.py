@@ -509,3 +509,60 @@ def test_count_of_messages_omits_gaps_or_is_marked_as_a_bound(tab, shared, stubs
     for name, shown in ((erased, "2"), (expiring, "≤ 3")):
         with tab.at(f"stream?name={name}") as page:
             page.locator(".facts dd").first.filter(has_text=re.compile(f"^{shown}$")).wait_for()
+
+
+def test_dialog_cannot_be_confirmed_while_it_lacks_the_plan_of_its_fields(tab, stubs):
+    name = create(stubs)
+    for _ in range(3):
+        publish(stubs, name)
+    with tab.at(f"stream?name={name}") as page:
+        page.get_by_role("button", name="Change", exact=True).click()
+        page.get_by_role("button", name="Purge messages").click()
+        page.get_by_text("There is nothing to remove").wait_for()
+        held = []
+        page.route("**/api/preview/*", lambda route: held.append(route))
+        with page.expect_request("**/api/preview/*"):
+            page.get_by_label("What to remove").select_option("all")
+        page.get_by_text("Checking what this would do").wait_for()
+        assert page.get_by_text("There is nothing to remove").count() == 0
+        assert page.get_by_role("button", name="Remove messages").is_disabled()
+        page.locator("form.change").evaluate("form => form.requestSubmit()")
+        held[0].continue_()
+        page.get_by_text("Up to 3 messages").wait_for()
+        publish(stubs, name)
+        with tab.expect_notice("Up to 3 messages"):
+            page.get_by_role("button", name="Remove messages").click()
+    assert [each.offset for each in read_all(stubs, name)] == [3]
+
+
+def test_edit_shows_what_it_removes_and_asks_again_if_that_grows(tab, stubs):
+    name = create(stubs)
+    for _ in range(3):
+        publish(stubs, name, b"x", key=b"k")
+    tab.tolerate(409)
+    with tab.at(f"stream?name={name}&tab=settings") as page:
+        page.get_by_role("button", name="Edit settings").click()
+        page.get_by_label("Keep only the newest message").select_option("yes")
+        page.get_by_text("Up to 2 messages").wait_for()
+        publish(stubs, name, b"x", key=b"k")
+        page.get_by_role("button", name="Save and remove messages").click()
+        page.get_by_text("Nothing was changed").wait_for()
+        page.get_by_text("Up to 3 messages").wait_for()
+        with page.expect_response("**/api/do/edit-stream*") as saved:
+            page.get_by_role("button", name="Save and remove messages").click()
+        assert saved.value.status == 200
+
+
+def test_token_in_the_url_opens_the_console_and_leaves_the_address_bar(window, shared, tmp_path):
+    (file := tmp_path / "token").write_text("a-token-of-the-cluster")
+    file.chmod(0o600)
+    with started(shared.address, "--token-file", str(file)) as (url, _):
+        plain = url.partition("?")[0]
+        with Tab(window, plain) as opened:
+            page = opened.load()
+            page.get_by_text("This console needs its token").wait_for()
+            page.goto(url)
+            page.get_by_role("link", name="Streams").first.wait_for()
+            assert page.url == plain
+            page.reload()
+            page.get_by_role("link", name="Streams").first.wait_for()

@@ -29,7 +29,7 @@ def http(file):
 
 def test_a_session_begins_with_the_password_and_ends_with_the_logout(http):
     assert http.get("/api/overview").status_code == 401
-    assert http.get("/api/session").json() == {"login": True, "user": None}
+    assert http.get("/api/session").json() == {"login": True, "token": False, "user": None}
     assert http.post("/api/do/delete-stream", json={"name": "orders"}).status_code == 401
     response = http.post("/api/login", json={"name": "ann", "password": PASSWORD})
     assert response.status_code == 200

@@ -18,6 +18,7 @@ from waiting import TIMEOUT, until
 
 from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.client import BrokerState, BrokerStatus
+from liftbridge.console.actions import ACTIONS
 from liftbridge.console.app import ConsoleSettings, make_app
 from liftbridge.console.poller import ClusterPoller, PollFailure
 from liftbridge.protocol import token_file
@@ -47,8 +48,11 @@ class Console:
         return response.json()
 
     def do(self, action: str, status: int = 200, /, **given: Any) -> Any:
-        """Change something."""
-        return self.post(f"do/{action}", status, **given)
+        """Change something as a dialog does: with the plan that it has fetched, if the action has one."""
+        preview = self.http.post(f"/api/preview/{action}", content=json.dumps(given))
+        if action in ACTIONS and ACTIONS[action].plan and preview.status_code == status != 200:
+            return preview.json()  # the dialog shows this error instead of a plan
+        return self.post(f"do/{action}?plan={preview.json().get('plan_id', '')}", status, **given)
 
 
 class _PatientPoller(ClusterPoller):

@@ -45,6 +45,12 @@ class ConnectionTarget:
     timeout: float
     token: str | Path | None = field(default=None, repr=False)
     """The token, or a token file that is reloaded when it changes."""
+    has_certificate: bool = False
+
+    @property
+    def has_credentials(self) -> bool:
+        """Whether the connection proves who the client is."""
+        return self.token is not None or self.has_certificate
 
     def connect(self, *, patience: float = 0.0, **settings: Any) -> AbstractAsyncContextManager[lc.Client]:
         """Connect to the servers. `settings` are additional fields of the client's `Options`.
@@ -192,7 +198,11 @@ def resolve_target(
         raise unreadable_file_error(missing, error) from error
     token = _resolve_token(flags, _expand_path(chosen.token_file), environ)
     return ConnectionTarget(
-        chosen.servers or (DEFAULT_SERVER,), tls, chosen.timeout or default_timeout, token
+        chosen.servers or (DEFAULT_SERVER,),
+        tls,
+        chosen.timeout or default_timeout,
+        token,
+        bool(tls and certificate),
     )
 
 

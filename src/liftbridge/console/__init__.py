@@ -7,12 +7,12 @@ servers. One task polls the cluster every few seconds, and all browsers share th
 |---|---|
 | `serving` | the process: its socket, its certificate and the HTTP server |
 | `app`, `responses` | the HTTP routes, request parameters and error responses |
-| `guard`, `login` | access control: host names, cross-site requests, passwords |
+| `guard`, `login` | access control: host names, cross-site requests, the URL's token, passwords |
 | `poller`, `snapshot`, `history`, `changes` | polling the cluster, and the data kept from the polls |
 | `findings` | the cluster's problems, with advice |
 | `overview`, `streams`, `messages`, `groups`, `queues`, `events` | the JSON for each page |
 | `tail`, `export` | live messages, and downloads of messages |
-| `actions` | the changes that users can make, each with its equivalent command line |
+| `actions`, `plans` | the changes that users can make, and the plans that their dialogs show |
 | `static` | the browser application; `static/vendor` has third-party libraries |
 
 Invariants: user-supplied text is always data. It is sent as JSON, and the page inserts it only as text nodes.

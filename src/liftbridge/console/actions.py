@@ -1,10 +1,13 @@
-"""The changes that the console can make, each with its equivalent command line and an optional preview.
+"""The changes that the console can make, each with its equivalent command line.
 
-The page displays the command line while the user fills in a form, even if the console is read-only.
+The page displays the command line while the user fills in a form, even if the console is read-only. If a
+dialog also shows what the change would do, the action only makes a plan, and the plan is carried out
+(`plans.py`).
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
@@ -15,16 +18,19 @@ from liftbridge.admin.errors import CommandError
 from liftbridge.admin.groups import delete_group
 from liftbridge.admin.publishing import republish
 from liftbridge.admin.reading.subscriptions import resume_partitions
+from liftbridge.admin.streams import removal
+from liftbridge.admin.streams.contents import fetch_contents, partitions_of, sum_messages
 from liftbridge.admin.streams.erasure import erase_key
 from liftbridge.admin.values import after_offset, subject_list
 from liftbridge.console import queue_actions as queues
 from liftbridge.console.arguments import OFFERED_SETTINGS, ActionArguments, setting, setting_flag
 from liftbridge.console.message_model import uncovered_documents
+from liftbridge.console.plans import ActionPlan, Document
 from liftbridge.console.responses import ApiError
 from liftbridge.console.wording import counted, sentence_start
+from liftbridge.util.concurrency import visit_all
 from liftbridge.util.quantities import INT64_MAX
 
-Document = dict[str, object]
 _MAX_PLAN_ROWS = 200
 """The maximum number of partition moves or group positions that the preview of an action lists."""
 
@@ -36,13 +42,13 @@ class ConsoleAction:
     Attributes:
         command: validates the arguments and builds the equivalent command line.
         run: makes the change, and returns a result whose `done` field is a sentence for the user.
-        plan: previews what `run` would do, without changing anything.
+        plan: instead of `run`, finds out what the change would do, without changing anything.
         refreshes: whether to poll the cluster again before responding, so that the page shows the change.
     """
 
     command: Callable[[ActionArguments], CommandLine]
-    run: Callable[[lc.Client, ActionArguments], Awaitable[Document]]
-    plan: Callable[[lc.Client, ActionArguments], Awaitable[Document]] | None = None
+    run: Callable[[lc.Client, ActionArguments], Awaitable[Document]] | None = None
+    plan: Callable[[lc.Client, ActionArguments], Awaitable[ActionPlan]] | None = None
     refreshes: bool = True
 
 
@@ -91,9 +97,26 @@ async def _create(client: lc.Client, given: ActionArguments) -> Document:
     return {"done": f"Stream {name} records {', '.join(_subjects(given))}"}
 
 
-async def _delete(client: lc.Client, given: ActionArguments) -> Document:
-    await client.delete_stream(given.text("name"))
-    return {"done": f"Stream {given.text('name')} is deleted"}
+async def _plan_deletion(client: lc.Client, given: ActionArguments) -> ActionPlan:
+    name = given.text("name")
+
+    async def count() -> tuple[int, int | None]:
+        info = await client.stream(name)
+        partitions = partitions_of(info, await fetch_contents(client, [name]) or {})
+        return info.creation_timestamp, sum_messages(each.total for each in partitions).messages
+
+    created, shown = await count()
+
+    async def delete() -> Document:
+        created_now, now = await count()
+        if created_now != created or (
+            shown is not None and (now is None or removal.has_outgrown(shown, now))
+        ):
+            raise removal.PlanOutdatedError("the stream has other messages than were shown")
+        await client.delete_stream(name)
+        return {"done": f"Stream {name} is deleted"}
+
+    return ActionPlan({"messages": shown}, delete)
 
 
 async def _pause(client: lc.Client, given: ActionArguments) -> Document:
@@ -156,10 +179,22 @@ def _reset_settings(given: ActionArguments) -> list[str]:
     return names
 
 
-async def _edit(client: lc.Client, given: ActionArguments) -> Document:
+async def _plan_edit(client: lc.Client, given: ActionArguments) -> ActionPlan:
     name = given.text("name")
-    await client.cluster.edit_stream(name, **_settings(given), reset=_reset_settings(given))
-    return {"done": f"The settings of {name} are changed"}
+    settings = _settings(given)
+    reset = _reset_settings(given)
+    shown = await removal.plan_edit(client, name, settings, reset)
+
+    async def edit() -> Document:
+        await removal.check_edit(client, shown, settings, reset)
+        await client.cluster.edit_stream(name, **settings, reset=reset)
+        return {"done": f"The settings of {name} are changed"}
+
+    return ActionPlan(_removal_document(shown), edit)
+
+
+def _removal_document(shown: removal.Removal) -> Document:
+    return {"removed": shown.messages, "sentences": shown.sentences()}
 
 
 def _purge_command(given: ActionArguments) -> CommandLine:
@@ -173,22 +208,17 @@ def _purge_command(given: ActionArguments) -> CommandLine:
     )
 
 
-async def _purge_plan(client: lc.Client, given: ActionArguments, *, dry_run: bool = True) -> Document:
+async def _plan_purge(client: lc.Client, given: ActionArguments) -> ActionPlan:
+    name = given.text("name")
     limit = None if given.switch("everything") else given.purge_limit("before")
-    found = await client.cluster.purge_stream(
-        given.text("name"),
-        before_offset=limit if isinstance(limit, int) else None,
-        before_time=None if isinstance(limit, int) else limit,
-        everything=given.switch("everything"),
-        partitions=given.integers("partitions"),
-        dry_run=dry_run,
-    )
-    return {"removed": sum(each.removed for each in found), "partitions": len(found)}
+    plan = await removal.plan_purge(client, name, limit, given.integers("partitions"))
 
+    async def purge() -> Document:
+        await plan.carry_out(client)
+        removed = plan.removal.messages
+        return {"done": f"Up to {removed:,} messages of {name} are removed", "removed": removed}
 
-async def _purge(client: lc.Client, given: ActionArguments) -> Document:
-    found = await _purge_plan(client, given, dry_run=False)
-    return {"done": f"Up to {found['removed']:,} messages of {given.text('name')} are removed", **found}
+    return ActionPlan(_removal_document(plan.removal), purge)
 
 
 def _erase_key_command(given: ActionArguments) -> CommandLine:
@@ -272,9 +302,9 @@ async def _prepare_republish(client: lc.Client, given: ActionArguments) -> repub
         raise ApiError(404, str(error)) from error
 
 
-async def _republish_plan(client: lc.Client, given: ActionArguments) -> Document:
+async def _plan_republish(client: lc.Client, given: ActionArguments) -> ActionPlan:
     plan = await _prepare_republish(client, given)
-    return {
+    document: Document = {
         "stream": plan.stream,
         "partition": plan.partition,
         "subject": plan.subject,
@@ -283,9 +313,16 @@ async def _republish_plan(client: lc.Client, given: ActionArguments) -> Document
         "job": None if plan.job is None else plan.job._asdict(),
     }
 
+    async def publish() -> Document:
+        # The message is read again, so that one that has been erased meanwhile does not come back.
+        if (now := await _prepare_republish(client, given)) != plan:
+            raise removal.PlanOutdatedError("the message or its destination has changed")
+        return await _republish(client, now)
 
-async def _republish(client: lc.Client, given: ActionArguments) -> Document:
-    plan = await _prepare_republish(client, given)
+    return ActionPlan(document, publish)
+
+
+async def _republish(client: lc.Client, plan: republish.RepublishPlan) -> Document:
     if (job := plan.job) is not None:
         try:
             outcome = await republish.retry(client, job)
@@ -307,25 +344,35 @@ def _reset_command(given: ActionArguments) -> CommandLine:
     return CommandLine("group reset", (given.text("group"),), flags)
 
 
-async def _changed_positions(client: lc.Client, given: ActionArguments, *, dry_run: bool = True) -> Document:
+async def _plan_reset(client: lc.Client, given: ActionArguments) -> ActionPlan:
+    group = given.text("group")
     to = given.position("to")
     changed = await client.cluster.reset_group(
-        given.text("group"),
+        group,
         "latest" if isinstance(to, str) and to != "earliest" else to,
         stream=given.text("stream", ""),
-        dry_run=dry_run,
+        dry_run=True,
     )
     positions = [
         {"stream": each.stream, "partition": each.partition, "before": each.before, "after": each.after}
         for each in changed[:_MAX_PLAN_ROWS]
     ]
     uncovered = uncovered_documents(period for each in changed for period in each.uncovered)
-    return {"count": len(changed), "positions": positions, "uncovered": uncovered}
+    document: Document = {"count": len(changed), "positions": positions, "uncovered": uncovered}
 
+    async def reset() -> Document:
+        # A target such as "latest" may mean other offsets by now, so the group is reset to the shown ones.
+        targets: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
+        for each in changed:
+            targets[each.stream, each.after + 1].append(each.partition)
 
-async def _reset(client: lc.Client, given: ActionArguments) -> Document:
-    found = await _changed_positions(client, given, dry_run=False)
-    return {"done": f"Group {given.text('group')} continues at its new positions", **found}
+        async def move(target: tuple[str, int]) -> None:
+            await client.cluster.reset_group(group, target[1], stream=target[0], partitions=targets[target])
+
+        await visit_all(move, targets)
+        return {"done": f"Group {group} continues at its new positions", **document}
+
+    return ActionPlan(document, reset)
 
 
 async def _delete_group(client: lc.Client, given: ActionArguments) -> Document:
@@ -358,22 +405,28 @@ async def _remove(client: lc.Client, given: ActionArguments) -> Document:
     return {"done": f"{server} stays" if end else f"The replicas of {server} began to move"}
 
 
-async def _rebalance(client: lc.Client, given: ActionArguments) -> Document:
-    moves = await client.cluster.rebalance(end=given.switch("end"))
-    if given.switch("end"):
+async def _plan_rebalance(client: lc.Client, given: ActionArguments) -> ActionPlan:
+    async def end() -> Document:
+        await client.cluster.rebalance(end=True)
         return {"done": "No further moves will start"}
-    return {"done": f"{counted(len(moves), 'partition')} began to move" if moves else "Nothing has to move"}
 
-
-async def _rebalance_plan(client: lc.Client, given: ActionArguments) -> Document:
     if given.switch("end"):
-        return {}
+        return ActionPlan({}, end)
     moves = await client.cluster.rebalance(dry_run=True)
     shown = [
         {"stream": move.stream, "partition": move.partition, "before": move.before, "after": move.replicas}
         for move in moves[:_MAX_PLAN_ROWS]
     ]
-    return {"count": len(moves), "moves": shown}
+
+    async def rebalance() -> Document:
+        if await client.cluster.rebalance(dry_run=True) != moves:
+            raise removal.PlanOutdatedError("other partitions would move than were shown")
+        begun = await client.cluster.rebalance() if moves else ()
+        return {
+            "done": f"{counted(len(begun), 'partition')} began to move" if begun else "Nothing has to move"
+        }
+
+    return ActionPlan({"count": len(moves), "moves": shown}, rebalance)
 
 
 def _elect_command(given: ActionArguments) -> CommandLine:
@@ -411,24 +464,25 @@ def _count_command(action: str, name: str) -> Callable[[ActionArguments], Comman
 ACTIONS: dict[str, ConsoleAction] = {
     "create-stream": ConsoleAction(_create_command, _create),
     "delete-stream": ConsoleAction(
-        lambda given: CommandLine("stream delete", (given.text("name"),), switch("--yes")), _delete
+        lambda given: CommandLine("stream delete", (given.text("name"),), switch("--yes")),
+        plan=_plan_deletion,
     ),
-    "edit-stream": ConsoleAction(_edit_command, _edit),
+    "edit-stream": ConsoleAction(_edit_command, plan=_plan_edit),
     "erase-key": ConsoleAction(_erase_key_command, _erase_key),
-    "purge-stream": ConsoleAction(_purge_command, _purge, _purge_plan),
+    "purge-stream": ConsoleAction(_purge_command, plan=_plan_purge),
     "pause-stream": ConsoleAction(_stream_command("stream pause"), _pause),
     "resume-stream": ConsoleAction(_stream_command("stream resume"), _resume),
     "readonly-stream": ConsoleAction(_readonly_command, _readonly),
     "add-partitions": ConsoleAction(_count_command("cluster partitions", "partitions"), _add_partitions),
     "set-replicas": ConsoleAction(_count_command("cluster replicas", "replicas"), _replicas),
     "publish": ConsoleAction(_publish_command, _publish, refreshes=False),
-    "publish-again": ConsoleAction(_republish_command, _republish, _republish_plan, refreshes=False),
-    "reset-group": ConsoleAction(_reset_command, _reset, _changed_positions),
+    "publish-again": ConsoleAction(_republish_command, plan=_plan_republish, refreshes=False),
+    "reset-group": ConsoleAction(_reset_command, plan=_plan_reset),
     "delete-group": ConsoleAction(
         lambda given: CommandLine("group delete", (given.text("group"),)), _delete_group
     ),
-    "retry-queue": ConsoleAction(queues.command("queue retry"), queues.retry_dead_jobs, refreshes=False),
-    "purge-queue": ConsoleAction(queues.command("queue purge", queues.purge_flags), queues.purge),
+    "retry-queue": ConsoleAction(queues.command("queue retry"), plan=queues.plan_retry, refreshes=False),
+    "purge-queue": ConsoleAction(queues.command("queue purge", queues.purge_flags), plan=queues.plan_purge),
     "retry-job": ConsoleAction(
         queues.command("queue retry", queues.job_flags), queues.retry_job, refreshes=False
     ),
@@ -441,8 +495,7 @@ ACTIONS: dict[str, ConsoleAction] = {
     "remove": ConsoleAction(_server_command("cluster remove"), _remove),
     "rebalance": ConsoleAction(
         lambda given: CommandLine("cluster rebalance", (), switch("--end", given.switch("end"))),
-        _rebalance,
-        _rebalance_plan,
+        plan=_plan_rebalance,
     ),
     "elect": ConsoleAction(_elect_command, _elect),
 }

@@ -10,8 +10,9 @@ import base64
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -25,6 +26,7 @@ from starlette.staticfiles import StaticFiles
 
 import liftbridge
 from liftbridge import client as lc
+from liftbridge.admin.streams.removal import PlanOutdatedError
 from liftbridge.admin.values import read_position
 from liftbridge.client import StartPosition, Timestamp
 from liftbridge.client.values import nanoseconds_of
@@ -41,6 +43,7 @@ from liftbridge.console.guard import AccessControlMiddleware, cookie_values
 from liftbridge.console.message_model import MessageFilter, message_document, parse_position
 from liftbridge.console.messages import MAX_PARTITIONS, MessageQuery, browse, read_message
 from liftbridge.console.overview import health_document, overview_document, servers_of
+from liftbridge.console.plans import ShownPlans
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.queues import MAX_DEAD_JOBS, WorkQueueCache, dead_jobs_document
 from liftbridge.console.responses import (
@@ -79,6 +82,7 @@ class ConsoleSettings:
         connection: the flags that select the cluster, appended to the displayed command lines.
         host_names: accepted host names, in addition to `localhost` and IP addresses.
         login: the password authenticator, or None if there is no password login.
+        token: the secret that the console's URL contains, or empty if it needs none.
         user_header: the header in which a reverse proxy passes the user name, or empty.
         secure: whether the console itself serves HTTPS.
     """
@@ -89,6 +93,7 @@ class ConsoleSettings:
     login: logins.PasswordAuthenticator | None = None
     user_header: str = ""
     secure: bool = False
+    token: str = field(default="", repr=False)
 
 
 def make_app(
@@ -115,10 +120,16 @@ def make_app(
     inner = Starlette(
         routes=[*pages.routes(), Mount("/", StaticFiles(directory=STATIC, html=True))],
         lifespan=lifespan,
-        exception_handlers={ApiError: error_response, lc.LiftbridgeError: error_response},
+        exception_handlers={
+            ApiError: error_response,
+            lc.LiftbridgeError: error_response,
+            PlanOutdatedError: _outdated_response,
+        },
     )
     files = frozenset(f"/{each.relative_to(STATIC).as_posix()}" for each in STATIC.rglob("*")) | {"/"}
-    return AccessControlMiddleware(inner, settings.host_names, settings.login, settings.user_header, files)
+    return AccessControlMiddleware(
+        inner, settings.host_names, settings.login, settings.user_header, files, settings.token
+    )
 
 
 class ApiHandlers:
@@ -136,6 +147,7 @@ class ApiHandlers:
         self._settings = settings
         self._groups = ConsumerGroupCache(poller)
         self._queues = queues
+        self._plans = ShownPlans()
         self._oldest = OldestMessageTimeCache(poller)
 
     def routes(self) -> list[BaseRoute]:
@@ -170,7 +182,11 @@ class ApiHandlers:
     async def session(self, request: Request) -> Response:
         """Return the logged-in user, whether changes are allowed, and the fields of the settings form."""
         user: str | None = request.scope["user"]
-        known: dict[str, Any] = {"login": self._settings.login is not None, "user": user}
+        known: dict[str, Any] = {
+            "login": self._settings.login is not None,
+            "token": bool(self._settings.token),
+            "user": user,
+        }
         if user is not None:
             known |= {
                 "version": liftbridge.__version__,
@@ -384,11 +400,14 @@ class ApiHandlers:
     # -- changes ---------------------------------------------------------------------------------------
 
     async def preview(self, request: Request) -> Response:
-        """Return an action's equivalent command line, and a preview of its effect if available."""
+        """Return an action's equivalent command line, and its plan if it has one."""
         action, given = await _action_of(request)
         found: dict[str, Any] = {"command": action.command(given).line(self._settings.connection)}
         if action.plan is not None:
-            found["plan"] = await action.plan(self._poller.client, given)
+            plan = await action.plan(self._poller.client, given)
+            found["plan"] = plan.document
+            if self._settings.allow_changes:
+                found["plan_id"] = self._plans.add(_planned_for(request, given), plan)
         return json_response(found)
 
     async def do(self, request: Request) -> Response:
@@ -397,6 +416,10 @@ class ApiHandlers:
             raise ApiError(403, text, "Run the command line, or start the console with --allow-changes.")
         action, given = await _action_of(request)
         line = action.command(given).line()
+        if action.run is None:
+            run = self._plans.take(_planned_for(request, given), text_param(request, "plan", "")).carry_out
+        else:
+            run = partial(action.run, self._poller.client, given)
         user = request.scope["user"] or "somebody on this machine"
         _logger.info(
             "%s: %s",
@@ -404,7 +427,7 @@ class ApiHandlers:
             line if len(line) < _MAX_LOGGED_CHARACTERS else f"{line[:_MAX_LOGGED_CHARACTERS]} ...",
         )
         with collected_warnings() as warnings:
-            done = await action.run(self._poller.client, given)
+            done = await run()
         self._groups.invalidate()
         self._queues.invalidate()
         if action.refreshes:
@@ -419,6 +442,15 @@ async def _action_of(request: Request) -> tuple[ConsoleAction, ActionArguments]:
             404, "the console has no such action", "Reload the page: it may belong to another version."
         )
     return action, ActionArguments(await json_body(request))
+
+
+def _planned_for(request: Request, given: ActionArguments) -> object:
+    return request.scope["user"], request.path_params["action"], given.values
+
+
+def _outdated_response(request: Request, error: Exception) -> Response:
+    assert isinstance(error, PlanOutdatedError), error
+    return json_response({"error": error.cause, "advice": "Check the new plan, and confirm it."}, 409)
 
 
 def _page_range(request: Request) -> dict[str, int]:

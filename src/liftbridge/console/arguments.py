@@ -22,11 +22,11 @@ class ActionArguments:
     """Typed access to an action's JSON arguments. Each method raises ApiError for an invalid one."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
-        self._values = values
+        self.values = values
 
     def text(self, name: str, default: str | None = None) -> str:
         """Return a string argument, which is required unless it has a default."""
-        value = self._values.get(name)
+        value = self.values.get(name)
         if value is None or value == "":
             if default is None:
                 raise ApiError(400, f"{_label(name)} is missing")
@@ -43,7 +43,7 @@ class ActionArguments:
         self, name: str, default: int | None = None, minimum: int = 0, maximum: int = 2**31 - 1
     ) -> int:
         """Return an integer argument, which may also be given as a string."""
-        value = self._values.get(name)
+        value = self.values.get(name)
         if value is None or value == "":
             if default is None:
                 raise ApiError(400, f"{_label(name)} is missing")
@@ -52,21 +52,21 @@ class ActionArguments:
 
     def integers(self, name: str) -> tuple[int, ...]:
         """Return a list of integers, which is empty if the argument is missing."""
-        values = self._values.get(name) or []
+        values = self.values.get(name) or []
         if not isinstance(values, list):
             raise ApiError(400, f"{_label(name)} is not a list")
         return tuple(parse_int(_label(name), str(value), 0, 2**31 - 1) for value in values)
 
     def switch(self, name: str) -> bool:
         """Return a boolean argument, which is false if it is missing."""
-        value = self._values.get(name, False)
+        value = self.values.get(name, False)
         if not isinstance(value, bool):
             raise ApiError(400, f"{_label(name)} is neither true nor false")
         return value
 
     def texts(self, name: str) -> dict[str, str]:
         """Return a mapping of names to strings, which is empty if the argument is missing."""
-        values = self._values.get(name) or {}
+        values = self.values.get(name) or {}
         if not isinstance(values, dict) or not all(isinstance(value, str) for value in values.values()):
             raise ApiError(400, f"{_label(name)} is not an object of strings")
         return dict(values)

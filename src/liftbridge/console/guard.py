@@ -9,12 +9,17 @@ A foreign web page can make a browser send requests to the console. Three checks
   required, any origin that the browser reports as same-origin is accepted, because a page that uses DNS
   rebinding does not have the session cookie.
 
+Other users of the machine can send any headers. A console that holds credentials and has no login therefore
+requires the token in the URL that it has printed. The page sends it in a header, and not in a cookie, which
+a browser would also give to every other port of the machine.
+
 A reverse proxy may serve the console below a path prefix, which is stripped here. The static files contain no
 secrets and are served to everyone; only the API needs a login.
 """
 
 from __future__ import annotations
 
+import hmac
 import ipaddress
 from collections.abc import Iterable
 from functools import partial
@@ -29,6 +34,7 @@ from liftbridge.console.login import PasswordAuthenticator
 from liftbridge.console.responses import ApiError, json_response
 
 CSRF_HEADER = "x-liftbridge-console"
+TOKEN_HEADER = "x-liftbridge-token"  # noqa: S105
 API_PREFIX = "/api/"
 PUBLIC_PATHS = frozenset({"/api/login", "/api/session"})
 """The API paths that need no login."""
@@ -56,6 +62,7 @@ class AccessControlMiddleware:
         login: the password authenticator, or None if there is no password login.
         user_header: the header in which a reverse proxy passes the user name, or empty.
         files: the paths of the static files.
+        token: the secret that requests must have, or empty.
     """
 
     def __init__(
@@ -65,7 +72,9 @@ class AccessControlMiddleware:
         login: PasswordAuthenticator | None = None,
         user_header: str = "",
         files: frozenset[str] = frozenset(),
+        token: str = "",
     ) -> None:
+        self._token = token.encode()
         self._app = app
         self._files = files
         self._names = frozenset(name.lower().rstrip(".") for name in names) | {"localhost"}
@@ -161,6 +170,8 @@ class AccessControlMiddleware:
         if self._user_header:
             named = headers.getlist(self._user_header)
             return named[0] if len(named) == 1 and named[0].strip() else None
+        if self._token and not hmac.compare_digest(headers.get(TOKEN_HEADER, "").encode(), self._token):
+            return None
         if self._login is None:
             return ""
         found = (
@@ -173,6 +184,9 @@ class AccessControlMiddleware:
         if self._user_header:
             text = f"the reverse proxy has not named a user in the header {self._user_header}"
             return ApiError(401, text, "Open the console through the proxy, and log in there.")
+        if self._token:
+            text = "this request lacks the token of the console"
+            return ApiError(401, text, "Open the URL that the console printed when it started.")
         return ApiError(401, "nobody is logged in", "Log in.")
 
 

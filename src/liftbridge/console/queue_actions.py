@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Literal
 
 from liftbridge import client as lc
 from liftbridge.admin.command_line import CommandLine, Flags, flag, switch
+from liftbridge.admin.streams.removal import PlanOutdatedError, has_outgrown
 from liftbridge.console.arguments import ActionArguments
+from liftbridge.console.plans import ActionPlan, Document
 from liftbridge.console.responses import ApiError
 from liftbridge.console.wording import counted
 from liftbridge.util.quantities import INT64_MAX
-
-Document = dict[str, object]
 
 
 def command(
@@ -34,7 +34,42 @@ def job_flags(given: ActionArguments) -> Flags:
     return flag("--partition", partition) + flag("--offset", offset)
 
 
-async def retry_dead_jobs(client: lc.Client, given: ActionArguments) -> Document:
+async def plan_retry(client: lc.Client, given: ActionArguments) -> ActionPlan:
+    return await _plan_for_jobs(client, given, "dead", _retry_dead_jobs)
+
+
+async def plan_purge(client: lc.Client, given: ActionArguments) -> ActionPlan:
+    return await _plan_for_jobs(client, given, _purged(given), _purge)
+
+
+async def _plan_for_jobs(
+    client: lc.Client,
+    given: ActionArguments,
+    what: Literal["open", "dead", "lost"],
+    run: Callable[[lc.Client, ActionArguments], Awaitable[Document]],
+) -> ActionPlan:
+    """Plan a change of all jobs of one kind. The server takes no limit, so they are counted again."""
+    stream, group = _queue(given)
+
+    async def count() -> int:
+        for queue in await client.cluster.queues(stream, group):
+            if error := next((each.error for each in queue.partitions if each.error), ""):
+                raise ApiError(409, f"the jobs cannot be counted: {error}", "Try again in a moment.")
+            open_jobs = queue.waiting + queue.in_progress + queue.delayed
+            return {"open": open_jobs, "dead": queue.dead, "lost": queue.lost}[what]
+        raise ApiError(404, f"stream {stream!r} has no queue {group!r}", "It may have been deleted.")
+
+    shown = await count()
+
+    async def carry_out() -> Document:
+        if has_outgrown(shown, await count()):
+            raise PlanOutdatedError("there are more jobs than were shown")
+        return await run(client, given)
+
+    return ActionPlan({"jobs": shown}, carry_out)
+
+
+async def _retry_dead_jobs(client: lc.Client, given: ActionArguments) -> Document:
     jobs = await client.cluster.retry_dead_jobs(*_queue(given))
     done = f"{counted(jobs.retried, 'dead job')} sent back"
     if jobs.remaining:
@@ -44,7 +79,7 @@ async def retry_dead_jobs(client: lc.Client, given: ActionArguments) -> Document
     return {"done": done}
 
 
-async def purge(client: lc.Client, given: ActionArguments) -> Document:
+async def _purge(client: lc.Client, given: ActionArguments) -> Document:
     what = _purged(given)
     purged = await client.cluster.purge_queue(*_queue(given), what)
     return {"done": "The lost jobs are dismissed" if what == "lost" else f"{counted(purged, 'job')} dropped"}

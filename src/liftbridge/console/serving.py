@@ -9,13 +9,14 @@ import asyncio
 import ipaddress
 import logging
 import os
+import secrets
 import signal
 import socket
 import ssl
 import sys
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import trio
@@ -51,6 +52,10 @@ class ConsoleOptions:
     key: Path | None = None
     connection: tuple[str, ...] = ()
     """The flags that select the cluster, appended to the displayed command lines."""
+    trusts_local_users: bool = False
+    """Whether every user of this machine may use the console's credentials."""
+    token: str = field(default="", repr=False)
+    """The token for the URL, if the parent process has chosen one."""
 
 
 def serve(target: ConnectionTarget, options: ConsoleOptions, started: Callable[[str], None]) -> None:
@@ -60,6 +65,7 @@ def serve(target: ConnectionTarget, options: ConsoleOptions, started: Callable[[
     """
     place = _listen_address(options)
     login = login_of(options, place)  # check this before accepting connections
+    token = token_of(options, target)
     listeners = place.listen() if options.descriptor is None else [socket.socket(fileno=options.descriptor)]
     try:
         secure = options.certificate is not None
@@ -70,6 +76,7 @@ def serve(target: ConnectionTarget, options: ConsoleOptions, started: Callable[[
             login=login,
             user_header=options.user_header,
             secure=secure,
+            token=token,
         )
         renewal = _certificate_reloader(options)
         config = uvicorn.Config(
@@ -94,7 +101,7 @@ def serve(target: ConnectionTarget, options: ConsoleOptions, started: Callable[[
             signal.signal(number, lambda *_: setattr(server, "should_exit", True))
         if options.descriptor is not None:
             threading.Thread(target=_exit_with_parent, args=(server,), daemon=True).start()
-        started(url_of(listeners[0], secure=secure))
+        started(url_of(listeners[0], secure=secure) + (f"?token={token}" if token else ""))
         server.run(sockets=listeners)
     finally:
         for listener in listeners:
@@ -231,6 +238,14 @@ def login_of(options: ConsoleOptions, place: ListenAddress) -> PasswordAuthentic
             ExitStatus.USAGE,
         )
     return None
+
+
+def token_of(options: ConsoleOptions, target: ConnectionTarget) -> str:
+    """Return the token that keeps other users of this machine from the credentials, if one is needed."""
+    has_login = options.auth_file is not None or options.user_header
+    if has_login or options.trusts_local_users or not target.has_credentials:
+        return ""
+    return options.token or secrets.token_urlsafe(32)
 
 
 def url_of(listener: socket.socket, *, secure: bool = False) -> str:

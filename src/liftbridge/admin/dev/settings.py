@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import socket
 import subprocess
@@ -10,9 +11,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from liftbridge.admin.connection import ENV_PREFIX
 from liftbridge.util.processes import OWN_GROUP
 
 CONSOLE_PORT = 8292
+# Passes the token of its URL to the console. Other users could read it in the arguments of the process.
+CONSOLE_TOKEN_VARIABLE = "LIFTBRIDGE_CONSOLE_TOKEN"  # noqa: S105
+# The variables through which the console, whose servers are given as flags, may inherit credentials.
+_CREDENTIAL_VARIABLES = ("TOKEN", "TOKEN_FILE", "TLS_CERT", "CONTEXT")
 
 
 @dataclass(frozen=True)
@@ -76,6 +82,8 @@ def start_console_process(
     request simply waits. If the port is in use, a free one is chosen. The caller must keep the process
     object, because the console exits when the pipe to its standard input closes.
     """
+    has_credentials = any(os.environ.get(ENV_PREFIX + name) for name in _CREDENTIAL_VARIABLES)
+    token = secrets.token_urlsafe(32) if has_credentials else ""
     with _listener(port) as listener:
         command = [sys.executable, "-m", "liftbridge.cli.main", "console", "--allow-changes"]
         command += [
@@ -87,10 +95,12 @@ def start_console_process(
             command,
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
+            env={**os.environ, CONSOLE_TOKEN_VARIABLE: token},
             pass_fds=(listener.fileno(),),
             **OWN_GROUP,  # own process group, so that Ctrl-C reaches the server but not the console
         )
-        return f"http://127.0.0.1:{listener.getsockname()[1]}/", process
+        query = f"?token={token}" if token else ""
+        return f"http://127.0.0.1:{listener.getsockname()[1]}/{query}", process
 
 
 def _listener(port: int) -> socket.socket:

@@ -27,7 +27,9 @@ def parser() -> argparse.ArgumentParser:
         "--allow-changes", action="store_true", help="allow users to change the cluster and publish messages"
     )
     access = top.add_argument_group(
-        "access", "A login is required on any address that other machines can reach."
+        "access",
+        "A login is required on any address that other machines can reach. Without a login, a console that "
+        "has a token or a client certificate for the cluster works only at the URL that it prints.",
     )
     file = access.add_argument(
         "--auth-file",
@@ -42,6 +44,11 @@ def parser() -> argparse.ArgumentParser:
         default="",
         metavar="NAME",
         help="header in which a reverse proxy passes the user name",
+    )
+    access.add_argument(
+        "--trust-local-users",
+        action="store_true",
+        help="let every user of this machine use the console's credentials, without the token in its URL",
     )
     access.add_argument(
         "--host-name",
@@ -63,6 +70,7 @@ def parser() -> argparse.ArgumentParser:
 
 def _run(options: argparse.Namespace) -> int:
     def serve() -> None:
+        from liftbridge.admin.dev.settings import CONSOLE_TOKEN_VARIABLE
         from liftbridge.console import serving
 
         logging.basicConfig(format="%(levelname)s  %(name)s: %(message)s")
@@ -78,6 +86,8 @@ def _run(options: argparse.Namespace) -> int:
             certificate=options.https_cert,
             key=options.https_key,
             connection=connection_flags(options),
+            trusts_local_users=options.trust_local_users,
+            token="" if options.listen_fd is None else os.environ.get(CONSOLE_TOKEN_VARIABLE, ""),
         )
 
         def started(url: str) -> None:

@@ -2,9 +2,20 @@
 import { useCallback, useEffect, useRef, useState } from "./lib.js";
 import { query } from "./route.js";
 
-const HEADERS = { "x-liftbridge-console": "1" };
+const HEADERS = { "x-liftbridge-console": "1", "x-liftbridge-token": token() };
 // The request timeout in seconds. Without one, a request could hang forever after a laptop sleeps or a proxy dies.
 const TIMEOUT_SECONDS = 40;
+
+// Move the token from the URL, where it would be shared with every link, to the storage of this site and port.
+function token() {
+  const key = `token ${location.pathname}`;
+  const given = new URLSearchParams(location.search).get("token");
+  if (given && /^[\w-]+$/.test(given)) {
+    localStorage.setItem(key, given);
+    history.replaceState(null, "", location.pathname + location.hash);
+  }
+  return localStorage.getItem(key) || "";
+}
 
 export class ApiError extends Error {
   constructor(status, text, advice) {

@@ -170,6 +170,9 @@ function Login({ onLogin }) {
   </form>`;
 }
 
+const NO_USER = { message: "Nobody is logged in", advice: "Open the console through the proxy that checks users." };
+const NO_TOKEN = { message: "This console needs its token", advice: "Open the URL that it printed when it started." };
+
 function App() {
   const [state, setState] = useState({ data: null, error: null });
   async function ask() {
@@ -180,7 +183,7 @@ function App() {
     }
   }
   useEffect(() => {
-    whenLoggedOut(() => setState((old) => (old.data?.login ? { data: { login: true, user: null }, error: null } : old)));
+    whenLoggedOut(() => setState((old) => (old.data?.login || old.data?.token ? { data: { ...old.data, user: null }, error: null } : old)));
     ask();
   }, []);
   async function logout() {
@@ -192,7 +195,7 @@ function App() {
       session.login && session.user == null
         ? html`<${Login} onLogin=${ask} />`
         : session.user == null
-          ? html`<${Problem} error=${{ message: "Nobody is logged in", advice: "Open the console through the proxy that checks users." }} />`
+          ? html`<${Problem} error=${session.token ? NO_TOKEN : NO_USER} />`
           : html`<${Frame} session=${session} onLogout=${logout} />`}
   </${Loaded}>`;
 }

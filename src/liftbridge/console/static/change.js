@@ -4,30 +4,38 @@ import { plural } from "./format.js";
 import { html, useEffect, useRef, useState } from "./lib.js";
 import { Command, Dialog, notify } from "./ui.js";
 
-function usePreview(action, given, enabled) {
-  const [preview, setPreview] = useState({ command: "", plan: null, error: null });
-  const text = JSON.stringify(given);
+const NO_PREVIEW = { command: "", plan: null, error: null };
+
+// Fetch the command line and the plan of an action, again whenever `round` changes. Only a preview of the current
+// arguments is `fresh`. An older one keeps its command line, to avoid flicker, but never its plan.
+function usePreview(action, given, enabled, round) {
+  const [preview, setPreview] = useState(NO_PREVIEW);
+  const asked = JSON.stringify([action, given, round]);
   useEffect(() => {
     if (!enabled) return undefined;
     const control = new AbortController();
     const timer = setTimeout(async () => {
       try {
-        setPreview({ error: null, ...(await post(path(`preview/${action}`), given, control.signal)) });
+        setPreview({ ...NO_PREVIEW, ...(await post(path(`preview/${action}`), given, control.signal)), asked });
       } catch (error) {
-        if (!control.signal.aborted) setPreview((old) => ({ ...old, plan: null, error }));
+        if (!control.signal.aborted) setPreview({ ...NO_PREVIEW, error, asked });
       }
     }, 150);
     return () => {
       clearTimeout(timer);
       control.abort();
     };
-  }, [action, text, enabled]);
-  return preview;
+  }, [asked, enabled]);
+  return enabled && preview.asked === asked ? { ...preview, fresh: true } : { ...NO_PREVIEW, command: preview.command };
 }
 
-// `given` holds the action's arguments. `ready` is false until all required fields are filled in.
+// `given` holds the action's arguments. `ready` is false until all required fields are filled in. `plan` renders the
+// action's plan, and the button then works only while that plan is shown. `button` and `danger` may be functions of it.
 export function Change({ title, action, given, session, onClose, onDone, button, danger, ready = true, stay, children, plan }) {
-  const preview = usePreview(action, given, ready);
+  const [round, setRound] = useState(0);
+  const preview = usePreview(action, given, ready, round);
+  const ofPlan = (value) => (typeof value === "function" ? value(preview.plan) : value);
+  const waiting = Boolean(plan) && ready && !preview.fresh;
   const [error, setError] = useState(null);
   const [busy, setBusy] = useState(false);
   const [warned, setWarned] = useState(null); // the result of an action that has succeeded with warnings
@@ -42,17 +50,21 @@ export function Change({ title, action, given, session, onClose, onDone, button,
   }
   async function submit(event) {
     event.preventDefault();
+    if (disabled) return;
     setBusy(true);
     setError(null);
     try {
-      const done = await post(path(`do/${action}`), given);
+      const done = await post(path(`do/${action}`, { plan: preview.plan_id }), given);
       if (done.warnings && !stay) setWarned(done);
       else finish(done);
     } catch (refused) {
       setError(refused);
     }
-    if (alive.current) setBusy(false);
+    if (!alive.current) return;
+    setBusy(false);
+    setRound((old) => old + 1); // a plan is used up by an attempt
   }
+  const disabled = busy || !ready || waiting || !session.changes || Boolean(preview.error);
   const refused = error || (ready && preview.error);
   if (warned) {
     const withCommands = (text) => text.split("`").map((part, i) => (i % 2 ? html`<code>${part}</code>` : part));
@@ -64,6 +76,7 @@ export function Change({ title, action, given, session, onClose, onDone, button,
   return html`<${Dialog} title=${title} onClose=${onClose}>
     <form class="change" onSubmit=${submit}>
       ${children}
+      ${waiting && html`<p class="muted" role="status">Checking what this would do …</p>`}
       ${plan && preview.plan && plan(preview.plan)}
       ${refused && html`<p class="wrong" role="alert">${sentence(refused.message)} ${refused.advice}</p>`}
       ${ready && preview.command && !preview.error && html`<div class="same"><span>Equivalent command</span>
@@ -72,8 +85,8 @@ export function Change({ title, action, given, session, onClose, onDone, button,
         ${!session.changes && html`<p>This console is read-only. Run the command, or start the console with${" "}
           <code>--allow-changes</code>.</p>`}
         <button type="button" onClick=${onClose}>${stay ? "Close" : "Cancel"}</button>
-        <button class=${danger ? "danger" : "main"} disabled=${busy || !ready || !session.changes || Boolean(preview.error)}>
-          ${busy ? "One moment …" : button}</button>
+        <button class=${ofPlan(danger) ? "danger" : "main"} disabled=${disabled}>
+          ${busy ? "One moment …" : ofPlan(button)}</button>
       </footer>
     </form>
   </${Dialog}>`;

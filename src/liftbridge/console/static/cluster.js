@@ -29,7 +29,8 @@ function question(asked) {
         text: "Replicas move apart over zones and machines, and every server gets its share of replicas and leaderships. Clients keep working meanwhile.",
         plan: (plan) => html`<${Moves} plan=${plan} />` };
     case "stop":
-      return { title: "Stop rebalancing?", action: "rebalance", given: { end: true }, button: "Stop", text: "Moves that are in progress continue." };
+      return { title: "Stop rebalancing?", action: "rebalance", given: { end: true }, button: "Stop", text: "Moves that are in progress continue.",
+        plan: () => null };
     default:
       return { title: "Transfer leadership to the preferred leaders?", action: "elect", given: {}, button: "Elect",
         text: "After failures, leaders may be unevenly spread. This transfers leadership back to the first replica of each partition." };

@@ -1,6 +1,6 @@
 // The dialogs that change streams and publish messages.
 import { Change, Field, Input, Select } from "./change.js";
-import { clock, plural, whole } from "./format.js";
+import { clock, plural } from "./format.js";
 import { html, useState } from "./lib.js";
 import { link } from "./route.js";
 
@@ -42,6 +42,12 @@ export function CreateStream({ session, onClose, onDone }) {
   </${Change}>`;
 }
 
+function Removal({ sentences }) {
+  return html`<div class="plan">${sentences.map((text) => html`<p key=${text}>${text}</p>`)}</div>`;
+}
+
+const removes = (plan) => plan?.sentences.length > 0;
+
 // The dialog for a stream's settings. An empty field follows the server's configuration.
 export function EditStream({ name, settings, session, onClose, onDone }) {
   const own = Object.fromEntries(settings.filter((each) => each.own).map((each) => [each.name, each.value]));
@@ -51,7 +57,9 @@ export function EditStream({ name, settings, session, onClose, onDone }) {
   const given = { name, settings: Object.fromEntries(changed), reset: Object.fromEntries(reset.map((key) => [key, "yes"])) };
   const inEffect = Object.fromEntries(settings.filter((each) => !each.own).map((each) => [each.name, each]));
   return html`<${Change} title=${`Settings of ${name}`} action="edit-stream" given=${given} session=${session}
-    ready=${changed.length + reset.length > 0} button="Save" onClose=${onClose} onDone=${onDone}>
+    ready=${changed.length + reset.length > 0} onClose=${onClose} onDone=${onDone} danger=${removes}
+    button=${(plan) => (removes(plan) ? "Save and remove messages" : "Save")}
+    plan=${(plan) => removes(plan) && html`<${Removal} ...${plan} />`}>
     <p>An empty field follows the configuration of the server.</p>
     <${SettingFields} values=${values} inEffect=${inEffect} settings=${session.settings.filter((each) => !each.fixed)}
       onChange=${(key, value) => setValues((old) => ({ ...old, [key]: value }))} />
@@ -66,9 +74,7 @@ export function PurgeStream({ row, session, onClose, onDone }) {
   const places = [["time", "Messages older than"], ["offset", "Messages before an offset"], ["all", "All messages"]];
   return html`<${Change} title=${`Purge ${row.name}`} action="purge-stream" given=${given} session=${session} danger
     ready=${place === "all" || typed !== ""} button="Remove messages" ...${{ onClose, onDone }}
-    plan=${({ removed }) => html`<p class="plan">${removed
-      ? html`Up to <strong>${plural(removed, "message")}</strong> would be removed for good.`
-      : "There is nothing to remove."}</p>`}>
+    plan=${(plan) => html`<${Removal} sentences=${removes(plan) ? plan.sentences : ["There is nothing to remove."]} />`}>
     <div class="fields">
       <${Field} label="What to remove"><${Select} value=${place} options=${places} onValue=${(next) => {
         setPlace(next);
@@ -92,9 +98,11 @@ export function EraseKey({ row, session, onClose, onDone }) {
 export function DeleteStream({ row, session, onClose, onDone }) {
   const [typed, setTyped] = useState("");
   return html`<${Change} title=${`Delete ${row.name}?`} action="delete-stream" given=${{ name: row.name }} danger
-    session=${session} ready=${!session.changes || typed === row.name} button="Delete for good" onClose=${onClose} onDone=${onDone}>
-    <p>The stream and ${row.messages_exact ? `its ${whole(row.messages)} messages` : "all its messages"} are deleted,
-      and so are the positions of groups in it. This cannot be undone.</p>
+    session=${session} ready=${!session.changes || typed === row.name} button="Delete for good" onClose=${onClose} onDone=${onDone}
+    plan=${({ messages }) => html`<p class="plan">${messages == null
+      ? "The number of its messages is unknown."
+      : `Up to ${plural(messages, "message")} would be deleted.`}</p>`}>
+    <p>The stream and all its messages are deleted, and so are the positions of groups in it. This cannot be undone.</p>
     ${session.changes && html`<${Field} label=${`Type ${row.name} to confirm`}>
       <${Input} value=${typed} onValue=${setTyped} autofocus /></${Field}>`}
   </${Change}>`;

@@ -83,21 +83,20 @@ function QueueChange({ kind, job, queue, ...frame }) {
     return html`<${Change} title="Resume the queue" action="resume-queue" given=${given} button="Resume" ...${frame}>
       <p>The workers get jobs again.</p></${Change}>`;
   }
+  const planned = (text) => ({ ...frame, plan: ({ jobs }) => html`<p class="plan">${text(jobs)}</p>` });
   if (kind === "lost") {
-    return html`<${Change} title="Dismiss lost jobs" action="purge-queue" given=${{ ...given, lost: true }} button="Dismiss" ...${frame}>
-      <p>The servers stop reporting ${plural(queue.lost, "lost job")} as a problem. This brings no job back.</p></${Change}>`;
+    return html`<${Change} title="Dismiss lost jobs" action="purge-queue" given=${{ ...given, lost: true }} button="Dismiss"
+      ...${planned((jobs) => `The servers stop reporting ${plural(jobs, "lost job")} as a problem. This brings no job back.`)} />`;
   }
   if (kind === "retry") {
-    return html`<${Change} title="Retry dead jobs" action="retry-queue" given=${given} button="Retry" ...${frame}>
-      <p>The workers get ${plural(queue.dead, "dead job")} again, each up to ${plural(queue.max_deliver, "time")}.</p></${Change}>`;
+    return html`<${Change} title="Retry dead jobs" action="retry-queue" given=${given} button="Retry"
+      ...${planned((jobs) => `The workers get ${plural(jobs, "dead job")} again, each up to ${plural(queue.max_deliver, "time")}.`)} />`;
   }
   const dead = kind === "dead";
   return html`<${Change} title=${dead ? "Drop dead jobs" : "Drop open jobs"} action="purge-queue" given=${{ ...given, dead }}
-    button="Drop" danger ...${frame}>
-    <p>${dead
-      ? `This drops ${plural(queue.dead, "dead job")}. The dead letters stay in their stream.`
-      : `This drops ${plural(queue.waiting + queue.in_progress + queue.delayed, "job")}: all that are waiting, delayed or in progress. Other groups keep theirs.`}</p>
-  </${Change}>`;
+    button="Drop" danger ...${planned((jobs) => (dead
+      ? `This drops ${plural(jobs, "dead job")}. The dead letters stay in their stream.`
+      : `This drops ${plural(jobs, "job")}: all that are waiting, delayed or in progress. Other groups keep theirs.`))} />`;
 }
 
 function OpenJobs({ stream, jobs }) {
