@@ -169,7 +169,7 @@ def test_settings_stay_as_they_were_in_effect(shared, stubs, other, file):
 def test_encrypted_stream_is_not_stored_as_plain_text_unasked(shared, client, other, file):
     plain, name = create(other.api(), encryption=nullable(False)), create(other.api())
     publish(other.api(), name, b"secret")
-    cli(other, "backup", plain, name, "-o", file)
+    cli(other, "backup", plain, name, "-o", file, "--no-encryption")
     for arguments in (["restore", file], ["restore", file, "--dry-run"]):
         said = cli(shared, *arguments, status=1).err
         assert ("no master key" in said, "--no-encryption" in said, "has been deleted" in said) == (
