@@ -4,10 +4,9 @@ import time
 from datetime import timedelta
 
 import pytest
-from calls import TIMEOUT, fresh
+from calls import TIMEOUT, NatsClient, fresh
 from client_support import on_asyncio, run, take
 from harness import Server
-from nats_client import NatsClient
 
 import liftbridge.client as lc
 from liftbridge.client import sync, values

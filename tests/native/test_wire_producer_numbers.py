@@ -40,7 +40,8 @@ def test_envelopes_that_name_no_stream_are_numbered_for_their_subjects(receiver)
     sent = [(subject, number) for number in range(3) for subject in subjects]
     for _ in range(2):
         for subject, number in sent:
-            receiver.receive(msg(envelope(value=b"%d" % number, producer=77, number=number), subject))
+            numbered = envelope(value=b"%d" % number, producer=77, number=number, unacked=number)
+            receiver.receive(msg(numbered, subject))
     assert [(each.subject.encode(), int(each.value)) for each in receiver.messages()] == sent
     assert publish(receiver, 77, 1) == 3, "the partition's own subject keeps the id that logs already contain"
 

@@ -229,7 +229,7 @@ def test_envelopes_are_held_if_another_stream_acks_them(pair, fields, has_rival,
 
 
 def with_inbox(inbox):
-    return publish_envelope(api_pb2.Message(value=b"v", ackInbox=inbox, offset=5).SerializeToString())
+    return publish_envelope(api_pb2.Message(value=b"v", ackInbox=inbox).SerializeToString())
 
 
 def set_awaited(sink, rule, is_awaited):

@@ -53,7 +53,7 @@ def test_messages_that_are_not_stored_again_are_reported(shared, stubs):
 
 def test_expected_offset_that_the_stream_would_ignore_is_refused(shared, stubs):
     name = create(stubs)
-    done = cli(shared, "publish", "--stream", name, "x", "--expected-offset", "0", status=2)
+    done = cli(shared, "publish", "--stream", name, "x", "--expected-offset", "0", status=1)
     assert "--optimistic-concurrency-control" in done.err
     assert read_all(stubs, name) == []
 
@@ -251,6 +251,15 @@ def test_verbose_publish_prints_each_stored_offset(shared, stubs):
         f"stored in {name}, partition 1 at offset 0\nstored in {name}, partition 1 at offset 1\n",
         "",
     )
+
+
+def test_stored_conditions_of_jetstream_are_dropped_but_new_ones_are_refused(shared, stubs):
+    name = create(stubs)
+    stored = b'{"value": "x", "headers": {"Nats-Expected-Stream": "other"}}'
+    cli(shared, "publish", "--stream", name, "--input", "json", stdin=stored)
+    done = cli(shared, "publish", "--stream", name, "y", "--header", "Nats-Expected-Stream=other", status=1)
+    assert "Nats-Expected-" in done.err
+    assert [set(message.headers) for message in read_all(stubs, name)] == [{"subject", "reply"}]
 
 
 def test_key_chooses_the_partition(shared, stubs):

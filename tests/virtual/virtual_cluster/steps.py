@@ -128,7 +128,9 @@ async def prepare(cluster: Cluster, leader: str = "other", **settings: Any) -> s
 
 async def publish(client: Client, values: Iterable[int], *, timeout: float | None = None) -> None:
     for value in values:
-        await client.publish(STREAM, b"%d" % value, key=KEY, ack_policy=AckPolicy.ALL, timeout=timeout)
+        await client.publish(
+            STREAM, b"%d" % value, key=KEY, partition=0, ack_policy=AckPolicy.ALL, timeout=timeout
+        )
 
 
 async def publish_until_acked(client: Client, value: int) -> None:
@@ -145,7 +147,7 @@ async def read_all(cluster: Cluster, *names: str) -> list[int]:
     """Read the stream to its end with a new client, which starts from these servers."""
     async with (
         cluster.client(*names) as client,
-        client.subscribe(STREAM, start="earliest", stop="latest") as messages,
+        client.subscribe(STREAM, 0, start="earliest", stop="latest") as messages,
     ):
         return [int(message.value) async for message in messages]
 
@@ -174,7 +176,7 @@ async def replica_messages(name: str, stream: str = STREAM, *, last: float = mat
 
 async def follow(client: Client, found: list[int], **options: Any) -> None:
     """Append all messages of the stream to `found`, until cancelled."""
-    async with client.subscribe(STREAM, start="earliest", **options) as messages:
+    async with client.subscribe(STREAM, 0, start="earliest", **options) as messages:
         async for message in messages:
             found.append(int(message.value))  # noqa: PERF401
 

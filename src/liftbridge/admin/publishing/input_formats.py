@@ -271,7 +271,9 @@ def _message_of(document: Any, defaults: MessageDefaults) -> Outgoing:
     headers = document.get("headers", {})
     if not isinstance(headers, dict):
         raise ValueError("headers must be an object")  # noqa: TRY004
-    found = {name: _header(name, value) for name, value in headers.items()}
+    # The conditions of a JetStream publisher were about the stream that the message was read from.
+    kept = (name for name in headers if not name.startswith("Nats-Expected-"))
+    found = {name: _header(name, headers[name]) for name in kept}
     value = _bytes(document, "value")
     key = _bytes(document, "key")
     if value is None:

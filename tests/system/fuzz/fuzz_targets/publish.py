@@ -81,6 +81,10 @@ def expectation(request: api_pb2.PublishRequest, connected: bool) -> str:
         return "no such partition"
     if request.stream == "closed" and request.partition == 0:
         return "the partition is readonly; SetStreamReadonly makes it writable"
+    if request.stream != "strict" and request.expectedOffset not in (0, -1):
+        return "the message has an expected offset"
+    if any(name.startswith("Nats-Expected-") for name in request.headers):
+        return "headers that begin with Nats-Expected-"
     if request.stream == "strict" and request.ackPolicy == api_pb2.NONE:
         return "stream with concurrency control must have AckPolicy set"
     if request.ackPolicy not in (api_pb2.LEADER, api_pb2.ALL, api_pb2.NONE):
