@@ -70,7 +70,8 @@ class RemovalForecast:
         snapshot = self._state.segments
         later: list[LogSegment | SealedSegment] = []
         size = count = 0
-        for segment in (snapshot.active, *reversed(snapshot.sealed)):
+        newest_first: list[LogSegment | SealedSegment] = [snapshot.active, *reversed(snapshot.sealed)]
+        for segment in newest_first:
             more_size, more_count = amounts(segment)
             size += more_size
             count += more_count
