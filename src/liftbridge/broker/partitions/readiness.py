@@ -102,9 +102,9 @@ class LeaderReadinessWaiter:
                 f"stream {stream.name!r} misses messages in partition {refused[0].metadata.id}{more}, "
                 f"because {refused[0].replica_log.problems.nats_refusal}"
             )
-        yield from self.zero_subject_warnings([stream])
+        yield from self.subject_notices([stream])
 
-    def zero_subject_warnings(self, streams: Iterable[StreamRecord]) -> Iterator[str]:
+    def subject_notices(self, streams: Iterable[StreamRecord]) -> Iterator[str]:
         """Yield a notice for each subject that NATS refuses to a leader here, but that may well be unused.
 
         These are `<subject>.0`, which NATS permissions for an earlier release do not include, and the subject

@@ -66,7 +66,7 @@ class HealthReportCollector:
             version=__version__,
             disk=self._services[StorageService].space.describe(),
         )
-        health.notices.extend(self._readiness.zero_subject_warnings(self._state.streams.values()))
+        health.notices.extend(self._readiness.subject_notices(self._state.streams.values()))
         health.notices.extend(self._services[ConnectionService].notices())
         health.notices.extend(self._cluster.notices())
         health.notices.extend(self._standbys.notices())

@@ -87,7 +87,7 @@ def describe_subscription_errors(replica: ReplicaLog, subscriptions: NatsSubscri
     number = replica.metadata.id
     texts = {subject: f"NATS does not deliver {subject!r}: {why}" for subject, why in refused.items()}
     for subject in (*stream.zero_subjects, *unneeded_subjects(stream, number)):
-        texts.pop(subject, None)  # only a notice; see `zero_subject_warnings` in `readiness.py`
+        texts.pop(subject, None)  # only a notice; see `subject_notices` in `readiness.py`
     route = plain_route(replica.settings.namespace, stream)
     private = texts.pop(private_subject(route, number), "") if route else ""
     is_needed = stream.settings.uses_private_subjects
