@@ -196,7 +196,7 @@ def test_invalid_boolean_is_rejected(raw: Raw) -> None:
         ("localhost:0", ListenAddress("localhost", 0)),
         ("[::1]:9292", ListenAddress("::1", 9292)),
         (":9292", ListenAddress("", 9292)),
-        ("9292", ListenAddress("", 9292)),
+        ("9292", ListenAddress("127.0.0.1", 9292)),
         ("", None),
     ],
 )

@@ -47,6 +47,7 @@ def printed_rules(server, files, policy):
     return run_command("policy-rules", "--server", server.address, *words)
 
 
+@pytest.mark.timeout(900)  # the released version may have to be built first
 @pytest.mark.parametrize("release", ["", pytest.param("0.9.0", marks=pytest.mark.long)])
 def test_programs_keep_working_with_the_printed_rules(tmp_path, release):
     files = Files(tmp_path / "files")

@@ -451,11 +451,9 @@ def _urls(ports):
         return json.loads(ports.read_text())["nats"]
 
 
-def test_login_for_clients_needs_one_for_nats():
-    values = {"config": {"tls": {"client.authz.enabled": True}}}
-    assert "set nats.existingSecret" in template(values).stderr
-    for nats in ({"existingSecret": "login"}, {"allowAnonymous": True}):
-        assert template(values | {"nats": nats}).returncode == 0
+@pytest.mark.parametrize("nats", [{"existingSecret": "login"}, {"allowAnonymous": True}])
+def test_login_for_clients_goes_with_a_decision_about_nats(nats):
+    assert render({"config": {"tls.client.authz.enabled": True}, "nats": nats})
 
 
 def test_settings_may_be_nested():
@@ -478,6 +476,7 @@ def test_settings_may_be_nested():
     ("values", "said"),
     [
         ({"nats": {"enabled": False}}, "name your NATS servers"),
+        ({"config": {"tls": {"client.authz.enabled": True}}}, "set nats.existingSecret"),
         ({"replica": 3}, "replica"),
         ({"nats": {"servers": ["a:4222"]}}, "nats"),
         ({"external": {"addresses": ["a:1", "b:1"]}}, "3 servers need as many addresses, and there are 2"),

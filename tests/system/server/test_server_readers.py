@@ -168,6 +168,7 @@ def test_client_gets_what_its_rights_allow(tmp_path):
     files.write_policy(
         *(f"p, {name}, *, FetchMetadata" for name in ("admin", "earlier", "guest")),
         *(f"p, admin, s, {action}" for action in rights),
+        "p, admin, g, JoinConsumerGroup",
         *(f"p, earlier, *, {action}" for action in ("DescribeGroups", "ExportStream")),
     )
     with (
