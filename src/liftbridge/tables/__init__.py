@@ -37,6 +37,7 @@ def table(
     schema: object = None,
     columns: Iterable[str] | None = None,
     flat: bool = False,
+    allow_nulls: bool = False,
     on_gap: OnGap | None = None,
 ) -> Table:
     """Return a stream in a backup or a server's data directory as a table.

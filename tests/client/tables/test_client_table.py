@@ -186,6 +186,46 @@ def test_scan_that_is_left_ends_its_thread(client):
 # JSON.
 
 
+def test_sum_of_late_decimals_fails_until_the_types_are_widened(client, polars, duckdb):
+    name = stream_of(client, [b'{"amount": 10}'] * 2000 + [b'{"amount": 10.5}'] * 2000)
+    orders = client.table(name, value="json")
+    cause = r"offset 2000 of partition 0 has a value that does not fit column 'amount'; call .*widen"
+    with pytest.raises(polars.exceptions.ComputeError, match=cause):
+        polars.DataFrame(orders)
+    with pytest.raises(duckdb.Error, match=cause):
+        duckdb.sql("select sum(amount) from orders").fetchall()
+    assert orders.widen()
+    assert polars.DataFrame(orders)["amount"].sum() == 41_000
+
+
+@pytest.mark.parametrize(
+    ("early", "late", "cause"),
+    [
+        (b'{"n": 1}', b'{"n": "1"}', "does not fit column 'n'"),
+        (b'{"n": 1}', b'{"n": 9223372036854775808}', "does not fit column 'n'"),
+        (b'{"n": 0.5}', b'{"n": 9007199254740993}', "does not fit column 'n'"),
+        (b'{"n": [1]}', b'{"n": [1, 0.5]}', r"does not fit column 'n\[\]'"),
+        (b'{"n": 1}', b'{"n": 1, "new": 2}', "field for which there is no column"),
+        (b'{"n": {"x": 1}}', b'{"n": {"x": 1, "new": 2}}', "field for which there is no column"),
+        (b'{"n": 1}', b'{"n": 1', 'is not a JSON object; add "raw_value"'),
+        (b'{"n": 1}', b"[1]", "is not a JSON object"),
+        (b"1", b"one", 'value="text" if it is not valid JSON'),
+    ],
+)
+def test_late_value_that_would_be_lost_fails_the_query(client, early, late, cause):
+    name = stream_of(client, [early] * 1000 + [late])
+    with pytest.raises(OSError, match=f"offset 1000 of partition 0 .*{cause}.*allow_nulls=True"):
+        read(client.table(name, value="json"))
+    accepting = client.table(name, value="json", allow_nulls=True)
+    assert (len(read(accepting)), sum(accepting.misfits.values())) == (1001, 1)
+
+
+def test_query_that_loses_nothing_it_asked_for_succeeds(client):
+    name = stream_of(client, [b'{"n": 1}'] * 1000 + [b'{"n": 2, "new": 3}', b"plain"])
+    found = read(client.table(name, value="json", columns=["n", "raw_value"])).to_pylist()
+    assert [(each["n"], each["raw_value"][:5]) for each in found[-2:]] == [(2, b'{"n":'), (None, b"plain")]
+
+
 def test_types_come_from_the_first_thousand_rows_and_misfits_are_counted(client, caplog):
     values = [b'{"n": 1, "at": {"x": 1}}'] * 1000 + [
         b'{"n": 1.5, "at": {"x": "?"}, "new": 1}',
@@ -193,13 +233,11 @@ def test_types_come_from_the_first_thousand_rows_and_misfits_are_counted(client,
         b"",
         b'{"n": 2}',
     ]
-    table = client.table(stream_of(client, values), value="json")
+    table = client.table(stream_of(client, values), value="json", allow_nulls=True)
     for _ in range(2):
         assert read(table)["n"].to_pylist() == [1] * 1000 + [None, None, None, 2]
     assert table.misfits == {"n": 1, "at.x": 1, "(no JSON object)": 1, "(other fields)": 1}
-    assert len(caplog.records) == 4
-    assert "column 'n' are null (1 in all, such as at offset 1000 of partition 0)" in caplog.text
-    assert """schema={"n": "int", "at": {"x": "int"}}""" in caplog.text
+    assert not caplog.records
     assert (table.widen(), table.widen()) == (True, False)
     assert read(table)["n"].to_pylist()[-4:] == [1.5, None, None, 2]
     assert table.misfits == {"(no JSON object)": 1}
@@ -214,12 +252,17 @@ def test_column_without_a_value_in_the_first_rows_has_plain_values(client, monke
     monkeypatch.setattr(
         "liftbridge.client.arrow.table.Table._read_ahead", lambda *_: False
     )  # it is further away
-    assert polars.DataFrame(client.table(name, value="json", columns=chosen)).row(-1) == ("Aä", "5", ["x"])
+    assert polars.DataFrame(client.table(name, value="json", columns=["code", "tags"])).row(-1) == (
+        "Aä",
+        ["x"],
+    )
+    with pytest.raises(OSError, match="does not fit column 'off'"):
+        read(client.table(name, value="json", columns=chosen))
 
 
 def test_inferred_float_rounds_no_integer(client):
     late = [b"%d" % each for each in (2**53, -(2**53) - 1, 10**17)]
-    table = client.table(stream_of(client, [b"0.5"] * 1000 + late), value="json")
+    table = client.table(stream_of(client, [b"0.5"] * 1000 + late), value="json", allow_nulls=True)
     assert (read(table)["value"].to_pylist()[-3:], table.misfits) == ([2**53, None, None], {"value": 2})
 
 
@@ -245,7 +288,7 @@ def test_fields_with_taken_names_are_renamed(client, polars, duckdb):
     value = (
         b'{"Key": 1, "value": 2, "a": 3, "A": 4, "": 5, "value_key": 6, "o": {"x": 7, "X": 8}, "\\u0000": 9}'
     )
-    named = client.table(stream_of(client, [value]), value="json")
+    named = client.table(stream_of(client, [value]), value="json", allow_nulls=True)
     assert named.columns[5:-1] == ["value_value_Key", "value", "a", "value_A", "value_", "value_key", "o"]
     assert duckdb.sql("select value_value_Key, value_A, o.value_X from named").fetchall() == [(1, 4, 8)]
     assert polars.DataFrame(named).columns == named.columns
@@ -265,14 +308,16 @@ def test_schema_and_columns(client, polars):
 
 
 def test_values_that_are_no_objects_have_one_column(client):
-    table = client.table(stream_of(client, [b"21.5", b"22", b"warm"]), value="json")
+    table = client.table(stream_of(client, [b"21.5", b"22", b"warm"]), value="json", allow_nulls=True)
     assert read(table)["value"].to_pylist() == [21.5, 22.0, None]
     assert table.misfits == {"value": 1}
 
 
-def test_text_that_is_no_utf8_is_null(client, polars, duckdb):
+def test_text_that_is_no_utf8_is_null_only_on_request(client, polars, duckdb):
     name = stream_of(client, [lc.Outgoing("é".encode(), b"\xff", {"h": b"\xff"}), lc.Outgoing(b"\xc3", b"k")])
-    texts = client.table(name, key="text", value="text")
+    with pytest.raises(OSError, match=r'offset 0 of partition 0 .* not UTF-8; pass key="bytes"'):
+        read(client.table(name, key="text"))
+    texts = client.table(name, key="text", value="text", allow_nulls=True)
     assert duckdb.sql("select key, value from texts").fetchall() == [(None, "é"), ("k", None)]
     assert polars.DataFrame(texts)["value"].to_list() == ["é", None]
     assert texts.misfits == {"key": 1, "value": 1}

@@ -98,7 +98,7 @@ def test_readers_take_the_empty_batches_of_a_query_that_waits(client, large, mon
     assert duckdb.sql("select count(*) from (from slow union all by name from nothing)").fetchall() == [(30,)]
 
 
-def test_purge_during_a_query_is_counted(client, caplog):
+def test_purge_during_a_query_is_counted(client):
     name, gaps = filled(client), []
     table = client.table(name, on_gap=gaps.append)
     after_first_piece(table, lambda: client.cluster.purge_stream(name, before_offset=COUNT - 10))
@@ -106,20 +106,16 @@ def test_purge_during_a_query_is_counted(client, caplog):
     (gap,) = gaps
     assert found == [*range(gap.first), *range(COUNT - 10, COUNT)]
     assert table.missing == gap.count == COUNT - len(found)
-    assert f"lacks offsets {gap.first} to {COUNT - 11} of partition 0" in caplog.text
 
 
-def test_rows_that_are_gone_before_a_query_are_counted(client):
-    def refuse(gap):
-        raise LookupError(f"{gap.count} are gone")
-
+def test_rows_that_are_gone_fail_a_query_unless_it_accepts_gaps(client):
     name = filled(client, [b""] * 10)
     client.cluster.purge_stream(name, before_offset=2)
-    table, strict = client.table(name), client.table(name, on_gap=refuse)
+    table, strict = client.table(name, on_gap=lambda _: None), client.table(name)
     assert (offsets(table), table.missing) == (list(range(2, 10)), 0)
     client.cluster.purge_stream(name, everything=True)
     assert (offsets(table), table.missing) == ([], 8)
-    with pytest.raises(OSError, match="LookupError: 8 are gone"):
+    with pytest.raises(OSError, match=r"removed offsets 2 to 9 of partition 0 .* on_gap="):
         read(strict)
     assert offsets(client.table(name)) == []
 
@@ -134,7 +130,7 @@ def test_the_server_sends_only_what_passes(server, client):
 
 def test_a_filter_adds_nothing_to_the_rows_that_are_gone(client):
     name = filled(client, [lc.Outgoing(b"v", bytes([key])) for key in b"xkxxkxkx"])
-    table = client.table(name, keys=[b"k"])
+    table = client.table(name, keys=[b"k"], on_gap=lambda _: None)
     client.cluster.purge_stream(name, before_offset=3)
     assert (offsets(table), table.missing) == ([4, 6], 3)
 

@@ -33,9 +33,9 @@ class TypeMismatchPolicy:
 
     def __call__(self, misfit: ColumnTypeMismatch) -> None:
         # Imported late, since --help does not need it.
-        from liftbridge.client.arrow.misfits import NO_OBJECT
+        from liftbridge.client.arrow.misfits import is_kept_raw
 
-        if self._allow_nulls or (misfit.name == NO_OBJECT and "raw_value" in self._columns):
+        if self._allow_nulls or is_kept_raw(misfit, self._columns):
             self._allowed[misfit.name] = misfit
             return
         problem, advice = self._explain(misfit)

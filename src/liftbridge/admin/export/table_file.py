@@ -49,8 +49,8 @@ def write_table(table: Table, options: TableExportOptions, warn: Callable[[str],
     not, the types are widened and the file is written again.
     """
     # Infer the types from all rows first if a second attempt is impossible: a pipe cannot be rewritten, and
-    # in the other two cases a type that is too narrow would not raise the error that triggers the retry.
-    if _is_pipe(options.path) or options.allow_nulls or table.has_unknown_types:
+    # with nulls a type that is too narrow would not raise the error that triggers the retry.
+    if _is_pipe(options.path) or options.allow_nulls:
         _widen(table)
     else:
         try:

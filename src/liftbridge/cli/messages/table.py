@@ -98,6 +98,11 @@ def _add_rows(group: argparse._ArgumentGroup) -> None:
     )
     group.add_argument("--key", action="append", type=raw_bytes, help="only this key; may be repeated")
     add_header_filter(group)
+    group.add_argument(
+        "--allow-gaps",
+        action="store_true",
+        help="go on without the rows that retention or a purge removes meanwhile, instead of failing",
+    )
 
 
 def _add_columns(group: argparse._ArgumentGroup) -> None:
@@ -145,11 +150,13 @@ def _run(options: argparse.Namespace) -> int:
             from liftbridge.tables import table
 
             with _wrong_arguments():
-                made.append(table(options.stream, source=options.source, **_arguments(options)))
+                made.append(table(options.stream, source=options.source, **_arguments(options, output)))
 
     async def ask(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
         with _wrong_arguments():
-            made.append(await client.table(options.stream, resume=options.resume, **_arguments(options)))
+            made.append(
+                await client.table(options.stream, resume=options.resume, **_arguments(options, output))
+            )
 
     with output.warnings_as_notes():
         status = run_local(options, prepare)
@@ -179,8 +186,18 @@ def _check(options: argparse.Namespace, output: CommandOutput) -> None:
         raise CommandError(text) from None
 
 
-def _arguments(options: argparse.Namespace) -> dict[str, Any]:
+def _arguments(options: argparse.Namespace, output: CommandOutput) -> dict[str, Any]:
     """Return the keyword arguments for `Client.table`."""
+
+    def on_gap(gap: lc.Gap) -> None:
+        text = (
+            f"retention or a purge has removed offsets {gap.first} to {gap.next - 1} of partition "
+            f"{gap.partition} before they were read"
+        )
+        if not options.allow_gaps:
+            raise CommandError(f"{text}; run the command again, start later, or give --allow-gaps")
+        output.note(text)
+
     flat = options.format == "csv"
     form = "text" if flat else "bytes"
     headers = headers_of(options)
@@ -200,6 +217,7 @@ def _arguments(options: argparse.Namespace) -> dict[str, Any]:
         "schema": options.schema,
         "columns": options.column,
         "flat": flat,
+        "on_gap": on_gap,
     }
 
 

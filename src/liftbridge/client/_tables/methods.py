@@ -38,6 +38,7 @@ class ClientTableMixin:
         schema: object = None,
         columns: Iterable[str] | None = None,
         flat: bool = False,
+        allow_nulls: bool = False,
         on_gap: OnGap | None = None,
         resume: bool = False,
         source: str | os.PathLike[str] | None = None,
@@ -57,12 +58,15 @@ class ClientTableMixin:
             headers: Include only messages with all of these headers. None matches any value.
             key: The type of the column `key`.
             value: The type of the column `value`. With "json", each JSON field becomes a column instead, and
-                its type is inferred from the first 1,000 rows.
+                its type is inferred from the first 1,000 rows. A query fails at a later row that does not
+                fit, and `Table.widen` then infers the types from all rows.
             schema: The JSON fields and their types, such as `{"amount": float, "tags": [str]}`.
             columns: The columns to include, in this order.
             flat: Convert headers, lists and objects to JSON text, as CSV requires.
-            on_gap: Called with a `Gap` when retention has removed rows before a query read them. If it raises
-                an exception, the query fails.
+            allow_nulls: Read a value that does not fit its column as null, and leave out fields that have no
+                column, instead of failing the query. `Table.misfits` counts them.
+            on_gap: Called with a `Gap` when retention has removed rows before a query read them. The query
+                then goes on, unless this raises an exception. Without it, the query fails.
             resume: Resume paused partitions.
             source: A backup file, `s3://bucket/path` or data directory to read instead of the servers.
                 `liftbridge.tables.table` does the same without a client.

@@ -71,6 +71,16 @@ def has_unknown_types(columns: Iterable[TableColumnSpec]) -> bool:
     return any(each.kind == "unknown" or has_unknown_types(each.children) for each in columns)
 
 
+def with_known_types(column: TableColumnSpec) -> TableColumnSpec:
+    """Give the type text to what has no type, so that a later number is a mismatch and not a string."""
+    kind = "text" if column.kind == "unknown" else column.kind
+    return column._replace(kind=kind, children=tuple(map(with_known_types, column.children)))
+
+
+def has_structs(columns: Iterable[TableColumnSpec]) -> bool:
+    return any(each.kind == "struct" or has_structs(each.children) for each in columns)
+
+
 def is_name(text: str) -> bool:
     """Return whether a string is a valid Arrow name, which means UTF-8 without NUL."""
     return "\0" not in text and text.encode(errors="replace").decode() == text

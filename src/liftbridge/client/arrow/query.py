@@ -44,6 +44,7 @@ class TableQuery:
     document: TableColumnSpec | None
     columns: tuple[str, ...] | None
     flat: bool
+    allow_nulls: bool
     on_gap: OnGap | None
 
     @classmethod
@@ -62,6 +63,7 @@ class TableQuery:
         schema: object = None,
         columns: Iterable[str] | None = None,
         flat: bool = False,
+        allow_nulls: bool = False,
         on_gap: OnGap | None = None,
     ) -> TableQuery:
         """Validate the arguments and build a query. Raises ValueError and TypeError."""
@@ -90,6 +92,7 @@ class TableQuery:
             document=None if schema is None else of_schema(schema),
             columns=_distinct_items("columns", columns, str),
             flat=flat,
+            allow_nulls=allow_nulls,
             on_gap=on_gap,
         )
 

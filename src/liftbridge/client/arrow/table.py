@@ -7,13 +7,13 @@ in `client/_tables` and `liftbridge.tables`.
 Invariants:
 - A scan reads nothing until its first batch is requested. DuckDB opens several scans just for their schema.
 - A scan holds one batch, plus its source's read-ahead.
-- A failed scan never looks complete. Anything that a scan omits is counted and logged.
+- A failed scan never looks complete.
+- A scan fails before it hands out a batch that lacks a row or a value, unless the program has accepted that.
 """
 
 from __future__ import annotations
 
 import atexit
-import logging
 import math
 import sys
 import threading
@@ -24,10 +24,16 @@ from contextlib import closing
 from functools import lru_cache
 from typing import NamedTuple, Protocol, TypeAlias
 
-from liftbridge.client.arrow.columns import TableColumnSpec, columns_of, has_unknown_types
+from liftbridge.client.arrow.columns import (
+    TableColumnSpec,
+    columns_of,
+    has_structs,
+    has_unknown_types,
+    with_known_types,
+)
 from liftbridge.client.arrow.compiled import ArrowBatchBuilder, FilterRules, close_streams, stream_capsule
 from liftbridge.client.arrow.inference import JsonTypeInferrer
-from liftbridge.client.arrow.misfits import ColumnTypeMismatch, misfits_of, python_advice
+from liftbridge.client.arrow.misfits import ColumnTypeMismatch, is_kept_raw, misfits_of, refusal_text
 from liftbridge.client.arrow.query import TableQuery
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.values import Gap
@@ -44,12 +50,11 @@ _EXIT_TIMEOUT = 2.0
 
 _CACHED_RULES = 64  # the number of per-partition filters to cache; each can take a megabyte
 
-logger = logging.getLogger("liftbridge.client")
 _exiting = threading.Event()
 
 
 class TableError(LiftbridgeError):
-    """The source of a table cannot be read. The message says where, and what to do."""
+    """The source of a table cannot be read, or the table would be wrong. The message says what to do."""
 
 
 class MessageChunk(NamedTuple):
@@ -90,9 +95,9 @@ class Table:
             may be missing, as `UncoveredPeriod` values. They are also logged.
         error: The exception of the last failed query. The querying library sees only its text.
         on_progress: An optional callback that receives the fraction read, from 0 to 1, during a query.
-        on_misfit: An optional callback that replaces the warnings about values that do not fit their column.
+        on_misfit: An optional callback that decides about values that do not fit their column.
             Before every batch and at the end, it is called with each `ColumnTypeMismatch` found so far. If it
-            raises, the query fails.
+            raises, the query fails. Otherwise the values are null, as with `allow_nulls`.
     """
 
     def __init__(
@@ -133,7 +138,7 @@ class Table:
 
     @property
     def misfits(self) -> dict[str, int]:
-        """The number of values in each column that queries read as null because of a type mismatch.
+        """The number of values in each column that did not fit its type, and that `allow_nulls` makes null.
 
         "(no JSON object)" counts the messages that are not JSON objects, whose fields are all null. "(other
         fields)" counts the fields that have no column because the first 1,000 rows lack them.
@@ -259,16 +264,14 @@ class Table:
     def _report_gap(self, gap: Gap, missing: int) -> None:
         """Report a gap that a scan has found. `missing` is that scan's total of missing offsets."""
         with self._lock:
-            is_new = missing > self.missing
             self.missing = max(missing, self.missing)
-        if is_new:
-            logger.warning(
-                "the table of stream %r lacks offsets %d to %d of partition %d: retention or a purge has "
-                "removed them. Start later, or raise the retention of the stream",
-                *(gap.stream, gap.first, gap.next - 1, gap.partition),
+        if self._query.on_gap is None:
+            raise TableError(
+                f"retention or a purge has removed offsets {gap.first} to {gap.next - 1} of partition "
+                f"{gap.partition} of stream {gap.stream!r} before the query read them; create the table "
+                "again, start later, or pass on_gap= to go on without such rows"
             )
-        if self._query.on_gap is not None:
-            self._query.on_gap(gap)
+        self._query.on_gap(gap)
 
     def _report_uncovered(self, periods: Sequence[UncoveredPeriod]) -> None:
         """Record and log those of a scan's uncovered periods that no earlier scan has found."""
@@ -279,34 +282,35 @@ class Table:
         log_uncovered(new)
 
     def _misfits_in(self, rows: ArrowBatchBuilder) -> list[ColumnTypeMismatch]:
-        return misfits_of(rows, self._columns, inferred=self._shape is not None)
+        # A field that appears late does not concern chosen columns, unless it may belong inside one of them.
+        wants_all = self._shape is not None and (self._query.columns is None or has_structs(self._columns))
+        return misfits_of(rows, self._columns, wants_all_fields=wants_all)
 
     def _report_misfits(self, rows: ArrowBatchBuilder) -> None:
-        """Call `on_misfit` for each column in which the scan has found values of the wrong type."""
-        if self.on_misfit is not None:
-            for misfit in self._misfits_in(rows):
+        """Raise if the scan has found values of the wrong type, unless the program accepts them."""
+        query = self._query
+        for misfit in self._misfits_in(rows):
+            if self.on_misfit is not None:
                 self.on_misfit(misfit)
+            elif not (query.allow_nulls or is_kept_raw(misfit, query.columns or ())):
+                text = refusal_text(misfit, self._document(), inferred=self._shape is not None)
+                raise TableError(f"stream {query.stream!r}: {text}")
 
     def _count_misfits(self, rows: ArrowBatchBuilder) -> None:
-        """Record and log the type mismatches that a finished scan found.
+        """Record the type mismatches that a finished scan found.
 
         All scans read the same rows, so each column keeps the highest count instead of the sum.
         """
         for misfit in self._misfits_in(rows):
             with self._lock:
-                if misfit.count <= self._misfits.get(misfit.name, 0):
-                    continue
-                self._misfits[misfit.name] = misfit.count
-            if self.on_misfit is None:
-                advice = python_advice(misfit, self._document())
-                logger.warning("the table of stream %r: %s; %s", self._query.stream, misfit.summary, advice)
+                self._misfits[misfit.name] = max(misfit.count, self._misfits.get(misfit.name, 0))
 
 
 class _TableScan:
     """One pass over a table, with the interface that `stream_capsule` expects."""
 
     def __init__(self, table: Table) -> None:
-        self.rows = table._rows(table._columns)
+        self.rows = table._rows(list(map(with_known_types, table._columns)))
         self._table = table
         self._batches = self._fill_batches()
 
