@@ -13,7 +13,7 @@ from virtual_cluster.servers import choose_leader, files_with, form_quiet, resta
 from virtual_cluster.side_streams import start_mirror
 from virtual_cluster.steps import STREAM
 
-from liftbridge.admin.streams.erasure import DeadLetterErasure, KeyErasureReport, erase_key
+from liftbridge.admin.streams.erasure import KeyErasureReport, erase_key
 from liftbridge.client import Erasure, PendingErasure
 from liftbridge.stream_state.kinds import ErasureHistoryHandler
 
@@ -244,5 +244,5 @@ async def test_report_says_what_holds_for_a_key_while_a_server_is_down(cluster, 
 def test_report_does_not_promise_an_erasure_that_was_not_recorded():
     silent = PendingErasure(FOLLOWER, "it does not answer", working=False)
     done = Erasure(0, (), (), (LEADER,), (silent,), recorded=False)
-    summary = KeyErasureReport(STREAM, [done], DeadLetterErasure(), has_dead_letters=False).summary
+    summary = KeyErasureReport(STREAM, [done]).summary
     assert "automatically" not in summary and "repeat it until it succeeds" in summary

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from liftbridge.protocol.names import ADDED_HEADERS, DEAD_LETTER_HEADER
+from liftbridge.protocol.names import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 
 # Headers that are not copied to the dead letter. The first two would delay its delivery to workers that
 # consume the dead-letter stream, and the TTL would make it expire after a restore.
 _TIMING_HEADERS = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
+_MAX_DIGITS = 19
 
 
 class StoredMessage(Protocol):
@@ -50,3 +51,24 @@ def dead_letter_headers(
         "Deliveries": deliveries,
     }
     return headers | {DEAD_LETTER_HEADER + name: str(value).encode() for name, value in about.items()}
+
+
+def plain_text_refusal(stream: str) -> str:
+    return (
+        f"stream {stream!r} is encrypted, and {stream + DEAD_LETTER_SUFFIX!r} would store its dead letters "
+        "as plain text; copy that stream if you need it, and delete it"
+    )
+
+
+class LetterOrigin(NamedTuple):
+    """The message that a dead letter copies. A number is -1 if the letter lacks it."""
+
+    partition: int
+    offset: int
+    timestamp: int
+
+
+def origin_of(headers: Mapping[str, bytes]) -> LetterOrigin:
+    """Read the headers of a dead letter. They may be anything, because clients can publish such messages."""
+    texts = (headers.get(DEAD_LETTER_HEADER + name, b"") for name in ("Partition", "Offset", "Timestamp"))
+    return LetterOrigin(*(int(text) if text.isdigit() and len(text) <= _MAX_DIGITS else -1 for text in texts))

@@ -1,4 +1,4 @@
-"""Erasures with a login that may not reach the dead letters, and in a cluster whose upgrade is unfinished."""
+"""Erasures with a login that has few permissions, and in a cluster whose upgrade is unfinished."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from erasure_support import back_up_here, files_with, secret
 from harness import Server
 from queue_support import GROUP, counted
 from secured import Files
+from servers import NO_FAILOVER, Servers, until
 
+from liftbridge.admin.errors import ExitStatus
 from liftbridge.client import sync
 
 
 @pytest.mark.parametrize("command", [("delete-message", "jobs", "0"), ("erase-key", "jobs", "ann")])
-def test_login_erases_the_dead_letters_that_it_may_and_names_the_others(tmp_path, command):
+def test_permission_for_a_stream_erases_its_dead_letters(tmp_path, command):
     files = Files(tmp_path / "files")
     on_letters = ("Subscribe", "FetchPartitionMetadata")
     owned = ("CreateStream", "RecordSubject", "Publish", "SetCursor", "DeleteMessages", *on_letters)
@@ -23,16 +25,16 @@ def test_login_erases_the_dead_letters_that_it_may_and_names_the_others(tmp_path
         *(f"p, owner, {name}, {each}" for name in ("jobs", "jobs.dead") for each in owned),
         f"p, owner, {GROUP}, JoinConsumerGroup",
         "p, owner, *, DescribeQueues",
-        *(f"p, {who}, jobs, DeleteMessages" for who in ("eraser", "reader")),
-        *(f"p, reader, jobs.dead, {each}" for each in on_letters),
+        "p, eraser, jobs, DeleteMessages",
+        *(f"p, reader, jobs.dead, {each}" for each in ("DeleteMessages", *on_letters)),
     )
     tokens = {who: files.add_token(who) for who in ("owner", "eraser", "reader")}
     ca, value = files.directory / "ca.pem", secret()
     config = CONFIG | files.config(tls_client_auth_enabled=False, tls_client_authz_tokens=str(files.tokens))
 
-    def erase(who):
+    def erase(who, status):
         login = {"LIFTBRIDGE_CLIENT_TOKEN": tokens[who], "LIFTBRIDGE_CLIENT_TLS_CA": str(ca)}
-        return cli(server, "stream", *command, **login).err
+        return cli(server, "stream", *command, status=status, **login).err
 
     with Server(tmp_path / "server", config) as server:
         with sync.connect(server.address, tls=sync.tls_context(ca=ca), token=tokens["owner"]) as client:
@@ -41,11 +43,9 @@ def test_login_erases_the_dead_letters_that_it_may_and_names_the_others(tmp_path
             with client.queue("jobs", group=GROUP) as jobs:
                 next(jobs).reject("bad")
             counted(client, "jobs", GROUP, dead_letters=1)
-        assert "jobs.dead" in erase("eraser")
-        step = "delete-message jobs.dead 0" if "0" in command else "erase the key in stream jobs.dead"
-        assert step in erase("reader")
+        assert "DeleteMessages" in erase("reader", ExitStatus.DENIED)
         assert files_with(server, value)
-        assert "are erased too" in erase("owner")
+        assert "are erased too" in erase("eraser", ExitStatus.OK)
         assert not files_with(server, value)
 
 
@@ -80,3 +80,26 @@ def test_erased_keys_are_restored_into_a_cluster_that_can_still_roll_back(shared
     with Server(tmp_path / "server", CONFIG, environment=older) as server:
         assert values(server, "before") == values(server, "file") == [b"of bob", b"new"]
         assert values(server, "bucket") == [b"of bob"]
+
+
+@pytest.mark.timeout(900)
+def test_erasure_is_not_complete_while_a_server_of_0_9_keeps_it_from_the_dead_letters(tmp_path):
+    servers, value = Servers(tmp_path, 3, CONFIG | NO_FAILOVER), secret()
+    servers[0].environment = released.environment(released.RELEASES["0.9.0"])
+    with servers, sync.connect(servers[1].address) as client:
+        client.create_stream("jobs", replication_factor=3)
+        client.publish("jobs", value, key=b"ann")
+        with client.queue("jobs", group=GROUP) as jobs:
+            next(jobs).reject("bad")
+        counted(client, "jobs", GROUP, dead_letters=1)
+        until(lambda: len(client.stream("jobs.dead").partitions[0].isr) == 3)
+
+        def erase(asked, leader, status):
+            client.cluster.elect("jobs.dead", leader=leader.server_id)
+            return cli(asked, "stream", "delete-message", "jobs", "0", status=status).err
+
+        assert "server that was asked runs an older" in erase(servers[0], servers[1], ExitStatus.UNHEALTHY)
+        assert "their leader runs an older release" in erase(servers[1], servers[0], ExitStatus.UNHEALTHY)
+        assert files_with(servers[2], value)
+        assert "are erased too" in erase(servers[1], servers[2], ExitStatus.OK)
+        assert not [path for server in servers.all for path in files_with(server, value)]

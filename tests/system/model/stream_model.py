@@ -183,6 +183,10 @@ class Stream:
             queue.unusable += place in queue.having(State.DEAD)
         self._remove({place})
 
+    def erase_with_letters(self, place):
+        self.erase(place)
+        self.letters = [each for each in self.letters if each.place != place]
+
     def trim(self, partition, start):
         """Retention removes the messages below an offset."""
         self.starts[partition] = max(self.starts[partition], start)

@@ -186,6 +186,7 @@ def test_command_tells_what_it_has_erased(server, api):
         "partition": 0,
         "offsets": [1, 3],
         "dead_letters": [],
+        "older_dead_letters": [],
         "empty": [3],
         "erased_on": [broker],
         "pending": [],

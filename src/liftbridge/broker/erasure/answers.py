@@ -11,6 +11,7 @@ from itertools import islice
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.erasure.letters import find_letters
 from liftbridge.broker.partitions.maintenance.erased_keys import (
     emptied_keys,
     erased_key,
@@ -27,11 +28,16 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.erasures import ERASED_ID, MAX_AT_ONCE
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.log import CorruptBatchError, Log, LogError
-from liftbridge.proto import internal_pb2
+from liftbridge.proto import cluster_pb2, internal_pb2
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 
 PLAN_ERASURE = PeerRequest("streams.plan_erasure", internal_pb2.ErasureQuestion, internal_pb2.ErasurePlan)
 ERASURE_STATE = PeerRequest("streams.erasure_state", internal_pb2.ErasureQuestion, internal_pb2.ErasureAnswer)
 FIND_KEY = PeerRequest("streams.find_key", internal_pb2.ErasureQuestion, internal_pb2.KeyOffsets)
+# The question names the partition of the jobs, and goes to the leader of their dead letters.
+FIND_LETTERS = PeerRequest(
+    "streams.find_letters", internal_pb2.ErasureQuestion, cluster_pb2.ErasedDeadLetters
+)
 # How long a call waits for the replicas to finish erasing. A client repeats the call to wait longer.
 ERASE_TIMEOUT = 2.0
 
@@ -45,6 +51,7 @@ class ErasureRequestHandler:
         self._eraser = services[MaintenanceService].eraser
         requests = services[ClusterService].cluster.requests
         requests.serve(FIND_KEY, self._answer_key)
+        requests.serve(FIND_LETTERS, self._answer_letters)
         requests.serve(PLAN_ERASURE, self._answer_plan)
         requests.serve(ERASURE_STATE, self._answer_state)
 
@@ -93,10 +100,8 @@ class ErasureRequestHandler:
             copies = await trio.to_thread.run_sync(log.copies.existing)
         except (OSError, LogError) as error:
             return internal_pb2.KeyOffsets(hindrance=f"its log cannot be read: {error}")
-        with trio.move_on_after(ERASE_TIMEOUT):  # the newest message may have been acked before its commit
-            while offsets and partition.replica_log.high_watermark < offsets[0]:
-                await partition.waiters.wait()
-        if offsets and partition.replica_log.high_watermark < offsets[0]:
+        # The newest message may have been acked before its commit.
+        if offsets and not await _wait_committed(partition, offsets[0]):
             return internal_pb2.KeyOffsets(hindrance="the key's newest message is not committed yet")
         # This is read after the search, during which retention or compaction may have removed the key.
         return internal_pb2.KeyOffsets(
@@ -105,6 +110,26 @@ class ErasureRequestHandler:
             removed_end=min(removed_end(log, partition.metadata), partition.replica_log.high_watermark + 1),
             time=max(partition.replica_log.services.clock(), log.last_timestamp),
         )
+
+    async def _answer_letters(self, question: internal_pb2.ErasureQuestion) -> cluster_pb2.ErasedDeadLetters:
+        """Report the dead letters of erased jobs, if this server leads the stream that has them."""
+        await self._controller.consensus.wait_applied(question.applied)
+        stream = self._controller.state.stream_by_id(decode_stream_id(question.stream_id))
+        if stream is None:
+            return cluster_pb2.ErasedDeadLetters(problem="the stream of the jobs was deleted meanwhile")
+        partition = self._replicas.partition(stream.name + DEAD_LETTER_SUFFIX, 0)
+        if partition is None or (role := partition.leader_role) is None or not partition.established:
+            return cluster_pb2.ErasedDeadLetters(problem="their leader has changed")
+        try:
+            found = await trio.to_thread.run_sync(
+                find_letters, partition.log, partition.stream, stream, question
+            )
+        except (OSError, LogError) as error:
+            return cluster_pb2.ErasedDeadLetters(problem=f"their log cannot be read: {error}")
+        if found.offsets and not await _wait_committed(partition, found.offsets[-1]):
+            return cluster_pb2.ErasedDeadLetters(problem="the newest one is not committed yet")
+        # Another leader may have given the same offsets to other letters.
+        return cluster_pb2.ErasedDeadLetters(problem="their leader has changed") if role.ended else found
 
     async def _answer_state(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasureAnswer:
         """Report the erasure progress of the local replica, or of what is left of a former one."""
@@ -130,6 +155,14 @@ class ErasureRequestHandler:
         if copy is None or copy.has_erased(stream.partitions[question.partition].erasures):
             return True, ""
         return False, copy.defect and f"it keeps a former replica in {copy.directory}, and {copy.defect}"
+
+
+async def _wait_committed(partition: PartitionReplica, offset: int) -> bool:
+    """Wait up to `ERASE_TIMEOUT` for the commit of an offset, and return whether it is committed."""
+    with trio.move_on_after(ERASE_TIMEOUT):
+        while partition.replica_log.high_watermark < offset:
+            await partition.waiters.wait()
+    return partition.replica_log.high_watermark >= offset
 
 
 def _newest_offsets(log: Log, key: bytes, last: int) -> list[int]:

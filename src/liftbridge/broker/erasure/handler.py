@@ -9,6 +9,9 @@ A key is erased as its newest offsets, with an entry that covers the rest (`core
 entry reaches as far as the partition has had the key or has removed any message, because backups, mirrors
 and other replicas may still have those.
 
+The dead letters of the erased messages are then erased in the same way (`letters.py`). They belong to their
+stream, so the caller needs no permission for them.
+
 Invariants:
 - Only committed offsets are erased, so no later message can be assigned an erased offset.
 - In a keyed stream, a user cannot erase a key's newest message without its older ones.
@@ -16,7 +19,8 @@ Invariants:
 - When a call returns, no replica delivers the messages any more (`partitions/reading/erasure_guard.py`).
   The exception is a leader that goes on without the controller and does not answer. The response says so.
 - A replica is reported as done only if it has confirmed that itself.
-- A repeated request for offsets erases nothing more.
+- A response has no pending entry only if the dead letters are gone too.
+- A repeated request for offsets erases nothing more, except dead letters that an earlier one did not reach.
 
 Tests: tests/cli/transfer/test_erasure_everywhere.py, tests/system/server/test_server_erasures.py.
 """
@@ -26,6 +30,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 import trio
@@ -38,6 +43,7 @@ from liftbridge.broker.erasure.answers import (
     ERASE_TIMEOUT,
     ERASURE_STATE,
     FIND_KEY,
+    FIND_LETTERS,
     PLAN_ERASURE,
     ErasureRequestHandler,
 )
@@ -47,6 +53,7 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import NoResponse, answered
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.stream_info.offsets import leader_unavailable
+from liftbridge.core.metadata.durability import dead_letters_of
 from liftbridge.core.metadata.erasures import (
     EARLIER_OFFSET,
     KEPT,
@@ -68,6 +75,7 @@ from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
 
 # How long a call waits for the leader of the partition.
@@ -114,7 +122,7 @@ class EraseHandler:
     async def erase(
         self, request: cluster_pb2.DeleteMessagesRequest, context: CallContext
     ) -> cluster_pb2.DeleteMessagesResponse:
-        """Erase messages, and return the progress of each replica. Raises MetadataError."""
+        """Erase messages and their dead letters, and return each replica's progress. Raises MetadataError."""
         check_purge_stream(request.stream)
         if request.key and request.offsets:
             raise invalid("specify either a key or offsets")
@@ -136,9 +144,30 @@ class EraseHandler:
             response.key_recorded = bool(found.whole_key)
             if not stream.settings.is_keyed:
                 response.next_partition = (metadata.id + 1) % len(stream.partitions)
+        letters = cluster_pb2.DeleteMessagesResponse()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(
+                self._erase_letters, stream, request, context, letters, not response.next_partition
+            )
+            await self._add_progress(response, stream, offsets, found, context.deadline)
+        _add_letters(response, letters)
+        return response
+
+    async def _add_progress(
+        self,
+        response: cluster_pb2.DeleteMessagesResponse,
+        stream: StreamRecord,
+        offsets: Sequence[int],
+        found: _FoundKey | None,
+        deadline: float,
+    ) -> None:
+        """Add each replica's state to a response. A request that names nothing asks about all erasures."""
+        metadata = stream.partitions[response.partition]
+        if found is None and not offsets:
+            offsets = metadata.erasures.offsets
         states = dict.fromkeys(metadata.replicas, internal_pb2.ErasureAnswer(erased=True))
         if offsets or metadata.erasures.whole_keys:
-            states = await self._progress(stream, metadata, offsets, context.deadline)
+            states = await self._progress(stream, metadata, offsets, deadline)
         unsearched = {} if found is None else await self._unsearched(stream, metadata, found)
         states |= {broker: internal_pb2.ErasureAnswer(hindrance=why) for broker, why in unsearched.items()}
         for broker, answer in states.items():
@@ -149,7 +178,67 @@ class EraseHandler:
                 # A client waits by asking for the offsets, which would leave out the unsearched replicas.
                 working = not (answer.hindrance or unsearched)
                 response.pending.add(broker=broker, reason=reason, working=working)
-        return response
+
+    async def _erase_letters(
+        self,
+        stream: StreamRecord,
+        request: cluster_pb2.DeleteMessagesRequest,
+        context: CallContext,
+        outcome: cluster_pb2.DeleteMessagesResponse,
+        is_last_partition: bool,
+    ) -> None:
+        """Erase the dead letters of what a request has erased, and describe the result in `outcome`."""
+        dead = self._controller.state.streams.get(stream.name + DEAD_LETTER_SUFFIX)
+        if dead is None:
+            return
+        letters = outcome.dead_letters
+        letters.stream = dead.name
+        target = partial(
+            cluster_pb2.DeleteMessagesRequest, stream=dead.name, stream_id=str(dead.stream_id), partition=0
+        )
+        with trio.move_on_after(SEARCH_SHARE * max(0.0, context.deadline - trio.current_time())) as limit:
+            try:
+                if request.key or request.offsets:
+                    letters.MergeFrom(await self._find_letters(stream, request, target()))
+                # A stream that a user has created may have the key in other messages too. In any other, the
+                # key is recorded once even without a letter, for those that only backups and mirrors have.
+                is_own = dead_letters_of(self._controller.state.streams, stream.name) is not None
+                if request.key and is_own and (letters.offsets or is_last_partition):
+                    requests = [target(key=request.key)]
+                else:
+                    starts = range(0, len(letters.offsets), MAX_AT_ONCE)
+                    requests = [target(offsets=letters.offsets[at : at + MAX_AT_ONCE]) for at in starts]
+                # Without a letter, this asks about those that an earlier call has erased.
+                for each in requests or [target()]:
+                    outcome.pending.extend((await self.erase(each, context)).pending)
+            except MetadataError as error:
+                letters.problem = letters.problem or error.text.removeprefix("nothing was erased: ")
+        if limit.cancelled_caught:
+            letters.problem = "the call has run out of time"
+        if letters.problem:
+            reason = f"the dead letters in stream {dead.name!r} may have copies: {letters.problem}"
+            leader = dead.partitions[0].leader or dead.partitions[0].replicas[0]
+            outcome.pending.add(broker=leader, reason=reason, needs_repeat=True)
+
+    async def _find_letters(
+        self,
+        stream: StreamRecord,
+        request: cluster_pb2.DeleteMessagesRequest,
+        dead: cluster_pb2.DeleteMessagesRequest,
+    ) -> cluster_pb2.ErasedDeadLetters:
+        """Ask the leader of `dead` for the dead letters of a request. Raises MetadataError."""
+        await self._plan(dead, ())  # waits for a leader with an open log
+        leader = self._resolve(dead)[1].leader
+        question = self._question(stream, self._resolve(request)[1], request.offsets, 0)
+        question.key = request.key
+        answer = await self._requests.ask(leader, FIND_LETTERS, question)
+        if not isinstance(answer, NoResponse):
+            return answer
+        record = self._controller.state.brokers.get(leader)
+        if record is not None and record.feature_level < FeatureLevel.SAFE_DEFAULTS:
+            problem = "their leader runs an older release, so upgrade it or elect another one"
+            return cluster_pb2.ErasedDeadLetters(problem=problem)
+        return cluster_pb2.ErasedDeadLetters(problem="their leader does not answer")
 
     async def _unsearched(
         self, stream: StreamRecord, metadata: PartitionRecord, found: _FoundKey
@@ -451,3 +540,23 @@ class EraseHandler:
             applied=self._controller.state.applied_index,
             wait=wait,
         )
+
+
+def _add_letters(
+    response: cluster_pb2.DeleteMessagesResponse, letters: cluster_pb2.DeleteMessagesResponse
+) -> None:
+    """Add the outcome for the dead letters to a response, in which each server then has one entry."""
+    response.dead_letters.SetInParent()
+    response.dead_letters.MergeFrom(letters.dead_letters)
+    entries = [*response.pending, *letters.pending]
+    # The entry that needs most from the caller stands for its server.
+    entries.sort(key=lambda each: (each.needs_repeat, not each.working))
+    pending = {each.broker: each for each in entries}
+    # A client waits by asking for the offsets, which would leave out the dead letters of a key.
+    if any(each.needs_repeat for each in entries):
+        for each in entries:
+            each.working = False
+    response.erased_on[:] = [broker for broker in response.erased_on if broker not in pending]
+    merged = cluster_pb2.DeleteMessagesResponse(pending=pending.values())
+    del response.pending[:]
+    response.MergeFrom(merged)

@@ -24,6 +24,7 @@ import trio
 from liftbridge._log import RecordFilter
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import in_effect, partition_settings
+from liftbridge.broker.erasure.letters import without_erased_jobs
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
@@ -40,7 +41,7 @@ from liftbridge.log import BatchBuilder
 from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.protocol.dead_letters import dead_letter_headers
+from liftbridge.protocol.dead_letters import dead_letter_headers, plain_text_refusal
 from liftbridge.protocol.names import DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
 
@@ -196,7 +197,15 @@ class DeadLetterStore:
 
         if name not in controller.state.streams:
             await controller.catalog.create_if_missing(name, creation)
-        return controller.state.stream(name)
+        dead = controller.state.stream(name)
+        self._check_encryption(of, dead)
+        return dead
+
+    def _check_encryption(self, of: StreamRecord, dead: StreamRecord) -> None:
+        """Refuse to store encrypted jobs as plain text, unless `dead` has turned encryption off by name."""
+        jobs, letters = (partition_settings(self._config, each).log.encryption for each in (of, dead))
+        if jobs and not letters and dead.settings.encryption is None:
+            raise rpc_error(Reason.FAILED_PRECONDITION, plain_text_refusal(of.name))
 
     async def find(
         self,
@@ -271,7 +280,11 @@ class DeadLetterStore:
     ) -> None:
         builder = BatchBuilder()
         now = time.time_ns()
-        for letter in map(api_pb2.Message.FromString, letters):
+        new = list(map(api_pb2.Message.FromString, letters))
+        # The queue may have read a job just before its erasure. Nothing may wait between here and the append.
+        if of := self._leaders.state.streams.get(partition.stream.name.removesuffix(DEAD_LETTER_SUFFIX)):
+            new = without_erased_jobs(of, new)
+        for letter in new:
             if _origin(letter) not in stored:
                 builder.add_record(
                     key=letter.key or None,

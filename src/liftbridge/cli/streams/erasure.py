@@ -12,7 +12,7 @@ from dataclasses import asdict
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
-from liftbridge.admin.streams.erasure import erase_key, erase_messages
+from liftbridge.admin.streams.erasure import ErasureReport, erase_key
 from liftbridge.admin.values import raw_bytes
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import integer
@@ -53,15 +53,15 @@ def _ask_and_erase(options: argparse.Namespace) -> int:
 
 
 async def _erase(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
-    report = await erase_messages(client, options.name, options.offset, options.partition)
-    (done,) = report.partitions
+    done = await client.cluster.delete_message(options.name, options.offset, partition=options.partition)
+    report = ErasureReport(options.name, [done])
     if output.as_json:
         output.document(
             {
                 "stream": options.name,
                 **asdict(done),
                 "complete": report.complete,
-                "dead_letters": report.letters.found,
+                "dead_letters": done.dead_letters or (),
                 "notes": report.notes,
             }
         )
@@ -76,10 +76,12 @@ async def _erase(options: argparse.Namespace, client: lc.Client, output: Command
         for note in report.notes:
             output.note(note)
     if not report.complete:
+        advice = "They will do so automatically; repeat the command to check"
+        if report.needs_repeat:
+            advice = "Repeat the command until it succeeds"
         raise CommandError(
             f"the erasure of {_offsets_text(done.offsets)} is recorded, but these servers have not "
-            f"yet erased the data on disk: {report.pending}. They will do so automatically; repeat the "
-            "command to check",
+            f"yet erased the data on disk: {report.pending}. {advice}",
             ExitStatus.UNHEALTHY,
         )
 
@@ -113,7 +115,7 @@ async def _erase_key(options: argparse.Namespace, client: lc.Client, output: Com
             {
                 "stream": report.stream,
                 "partitions": list(map(asdict, report.partitions)),
-                "has_dead_letters": report.has_dead_letters,
+                "has_dead_letters": any(each.dead_letters is not None for each in report.partitions),
                 "complete": report.complete,
                 "notes": report.notes,
             }

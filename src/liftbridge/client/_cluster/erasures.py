@@ -21,7 +21,7 @@ from liftbridge.client.errors import (
     UnsupportedError,
 )
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.names import RESERVED_NAMES
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, RESERVED_NAMES
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.concurrency import MAX_CONCURRENT_VISITS, visit_all
 from liftbridge.util.quantities import INT64_MAX
@@ -33,12 +33,17 @@ _MAX_BYTES_SEARCHED_TOGETHER = 256 << 20
 
 @dataclass(frozen=True, slots=True)
 class PendingErasure:
-    """A replica that may still have erased messages on disk. It erases them as soon as it can."""
+    """A replica that may still have erased messages on disk. It erases them as soon as it can.
+
+    The messages may also be their dead letters.
+    """
 
     broker: str
     reason: str
     working: bool
     """Whether the replica is erasing the messages right now."""
+    needs_repeat: bool = False
+    """Whether the erasure has not reached the dead letters, so that only another call erases them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,10 +62,14 @@ class Erasure:
     recorded: bool = True
     """Whether backups and mirrors will also erase messages that no replica had any more. For a key, that
     needs a finished upgrade to 0.9.0, and room in the cluster's record of erased keys."""
+    dead_letters: tuple[int, ...] | None = None
+    """The offsets of the copies that this call has found in `<stream>.dead`. None without such a stream."""
+    older_dead_letters: tuple[int, ...] = ()
+    """The dead letters that were kept because they may be from a deleted stream of the same name."""
 
     @property
     def complete(self) -> bool:
-        """Whether the messages are gone from the files of all replicas."""
+        """Whether the messages and their dead letters are gone from the files of all replicas."""
         return not self.pending
 
 
@@ -76,7 +85,7 @@ class ClusterErasureMixin(ClusterMixinBase):
         wait: float = 60.0,
         timeout: float | None = None,
     ) -> Erasure:
-        """Erase a message from the files of all replicas, leaving its offset empty.
+        """Erase a message and its dead letters from the files of all replicas, leaving its offset empty.
 
         Each replica rewrites the segment that contains the message. A replica that is down does so when it
         returns. Call this method again to check whether it has. In a compacted stream, the newest message of
@@ -109,8 +118,9 @@ class ClusterErasureMixin(ClusterMixinBase):
     ) -> list[Erasure]:
         """Erase all messages that a key has had so far, including superseded, expired and purged ones.
 
-        Returns a result for each partition that can have the key. Call this method again until all are
-        complete. Subscribers are not told, so publish a tombstone first if they keep the key's value.
+        Their dead letters are erased too. Returns a result for each partition that can have the key. Call
+        this method again until all are complete. Subscribers are not told, so publish a tombstone first if
+        they keep the key's value.
 
         Args:
             wait: Seconds to wait for replicas that are still erasing.
@@ -191,7 +201,34 @@ class ClusterErasureMixin(ClusterMixinBase):
         while any(each.working for each in last.pending) and anyio.current_time() < deadline:
             last = await self._call("DeleteMessages", request, timeout)
         pending = tuple(dataclass_of(PendingErasure, each) for each in last.pending)
-        return Erasure(first.partition, tuple(offsets), tuple(first.empty), tuple(last.erased_on), pending)
+        if not first.HasField("dead_letters") or not last.HasField("dead_letters"):
+            pending += await self._unreached_letters(stream, timeout)
+        letters = first.dead_letters
+        return Erasure(
+            first.partition,
+            tuple(offsets),
+            tuple(first.empty),
+            tuple(last.erased_on),
+            pending,
+            dead_letters=tuple(letters.offsets) if letters.stream else None,
+            older_dead_letters=tuple(letters.older),
+        )
+
+    async def _unreached_letters(self, stream: str, timeout: float | None) -> tuple[PendingErasure, ...]:
+        """Return an entry for the dead letters of a stream, which servers before 0.10 do not erase."""
+        dead = stream + DEAD_LETTER_SUFFIX
+        self._router.forget(dead)
+        try:
+            broker = (await self._router.stream(dead, timeout or self._options.timeout)).partitions[0].leader
+        except (NotFoundError, InvalidArgumentError):
+            return ()
+        except PermissionDeniedError:
+            broker = ""
+        reason = (
+            f"the dead letters in stream {dead!r} may have copies: the server that was asked runs an older "
+            "release, so upgrade it or ask another one"
+        )
+        return (PendingErasure(broker, reason, working=False, needs_repeat=True),)
 
 
 def _searched_together(sizes: Mapping[int, int], first: int) -> range:

@@ -11,7 +11,7 @@ import hashlib
 from contextlib import suppress
 
 from liftbridge.admin.deferred import lc
-from liftbridge.protocol.dead_letters import dead_letter_headers
+from liftbridge.protocol.dead_letters import dead_letter_headers, plain_text_refusal
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER
 
 
@@ -22,6 +22,8 @@ async def store_dead_letter(
     name = message.stream + DEAD_LETTER_SUFFIX
     if name not in (await client.metadata([name])).streams:
         await _create_stream(client, name, message.stream)
+    else:
+        await _check_encryption(client, name, message.stream)
     writer_id = f"exec/{message.partition}/{group}"
     headers = {
         header: value
@@ -32,6 +34,17 @@ async def store_dead_letter(
     await client.publish(
         name, message.value, key=message.key, headers=headers, partition=0, ack_policy=lc.AckPolicy.ALL
     )
+
+
+async def _check_encryption(client: lc.Client, name: str, source: str) -> None:
+    """Refuse to store encrypted messages as plain text, unless `name` has turned encryption off by name."""
+    try:
+        found = await client.cluster.streams([source, name])
+    except lc.PermissionDeniedError:
+        return  # whoever has created the stream for this login has chosen its settings
+    jobs, letters = (found[each].settings if each in found else None for each in (source, name))
+    if jobs and letters and jobs.encryption and not letters.encryption and "encryption" not in letters.own:
+        raise lc.RpcError.of(lc.Reason.FAILED_PRECONDITION, plain_text_refusal(source))
 
 
 async def _create_stream(client: lc.Client, name: str, source: str) -> None:
