@@ -59,7 +59,9 @@ def saved(tmp_path_factory):
             until(lambda: len(subscribed(client, "compacted")) == 5)
             expected = {name: subscribed(client, name) for name in STREAMS}
             ids = {name: each.stream_id for (name, _), each in client.cluster.contents().items()}
-        done = run_command("backup", "--all", "-o", str(folder / "all.backup"), "--server", server.address)
+        done = run_command(
+            "backup", "--all", "--no-encryption", "-o", str(folder / "all.backup"), "--server", server.address
+        )
         assert done.status == 0, done
         server.stop()
     return SimpleNamespace(backup=folder / "all.backup", data=server.data_dir, expected=expected, ids=ids)
@@ -216,7 +218,7 @@ def test_directory_of_a_running_server(tmp_path):
         client.create_stream("live", segment_max_bytes=1)
         for _ in range(5):
             client.publish("live", b"")
-        found = table("live", source=server.data_dir)
+        found = table("live", source=server.data_dir, on_gap=lambda _: None)
         client.publish("live", b"later")
         assert offsets(found) == [0, 1, 2, 3, 4]
         client.cluster.purge_stream("live", before_offset=3)

@@ -30,11 +30,18 @@ _SYNC_INTERVAL = 1.0
 
 
 async def write_backup_file(
-    client: lc.Client, names: Sequence[str], path: Path, reporter: BackupReporter, *, deletions: bool
+    client: lc.Client,
+    names: Sequence[str],
+    path: Path,
+    reporter: BackupReporter,
+    *,
+    deletions: bool,
+    plain_text: bool = False,
 ) -> tuple[StreamExporter, Path]:
     """Back up streams to a regular file, and return the finished exporter and the file's final path.
 
-    If `deletions` is true, the backup counts as incomplete when a stream is deleted while it runs.
+    If `deletions` is true, the backup counts as incomplete when a stream is deleted while it runs. Without
+    `plain_text`, an encrypted stream raises BackupError.
     """
     from liftbridge.backup.tasks import open_tasks
 
@@ -45,7 +52,9 @@ async def write_backup_file(
         try:
             async with open_tasks() as tasks:
                 tasks.start_soon(_keep_syncing, file)
-                backup = await write_backup(client, file, names, reporter, _block_checker(file, unfinished))
+                backup = await write_backup(
+                    client, file, names, reporter, _block_checker(file, unfinished), plain_text=plain_text
+                )
                 tasks.cancel_scope.cancel()
             await trio.to_thread.run_sync(sync_file, file.fileno())
             complete = backup.fault(deletions=deletions) is None
@@ -64,6 +73,8 @@ async def write_backup(
     names: Sequence[str],
     reporter: BackupReporter,
     after_block: Callable[[], None] = lambda: None,
+    *,
+    plain_text: bool = False,
 ) -> StreamExporter:
     """Write a backup of the named streams to an open file. `after_block` is called in a worker thread."""
     from liftbridge.backup.export import StreamExporter
@@ -77,7 +88,9 @@ async def write_backup(
             writer.end()
         after_block()
 
-    backup = StreamExporter(client, names, lambda block: trio.to_thread.run_sync(write, block), reporter)
+    backup = StreamExporter(
+        client, names, lambda block: trio.to_thread.run_sync(write, block), reporter, plain_text=plain_text
+    )
     await backup.run()
     return backup
 

@@ -50,8 +50,9 @@ async def copy_stream(
             del block.end.gaps[:]
         await sending.send(block)
 
+    # The blocks are not stored, and the restore encrypts the copy of an encrypted stream.
     export = (
-        StreamExporter(source, [name], pass_on, reporter, choices.what)
+        StreamExporter(source, [name], pass_on, reporter, choices.what, plain_text=True)
         if partitions is None
         else RepartitioningExporter(source, name, pass_on, reporter, partitions, consumers=choices.consumers)
     )

@@ -12,6 +12,8 @@ be read. It reports each gap, and records it in the last block.
 Invariants:
 - An export changes nothing in the cluster. The exception is that older servers resume a paused partition when
   the export reads it.
+- Blocks are not encrypted, so an encrypted stream is refused before any message is read, unless the caller
+  has asked for plain text.
 - The messages of an append are in one block.
 - A compacted partition has the current values of one moment. If compaction overtakes the export, that
   moment is later than the end that the export has read at first.
@@ -37,7 +39,7 @@ from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupRe
 from liftbridge.backup.tasks import open_tasks
 from liftbridge.proto import backup_pb2, cluster_pb2
 from liftbridge.protocol.names import CURSORS_STREAM, DEAD_LETTER_SUFFIX
-from liftbridge.stream_state.description import has_server_subject
+from liftbridge.stream_state.description import has_server_subject, is_encrypted
 from liftbridge.stream_state.messages import checksum_of, offset_of, stored_form, whole_appends
 from liftbridge.stream_state.state import ExportedStream, export_stream, state_blocks
 from liftbridge.util.concurrency import visit_all
@@ -57,7 +59,8 @@ Advance = Callable[[int], None]
 class StreamExporter:
     """An export of some streams and their dead-letter streams, which passes each block to `write`.
 
-    `what` is the word for the result in messages to the user, such as "backup" or "copy".
+    `what` is the word for the result in messages to the user, such as "backup" or "copy". Without
+    `plain_text`, `run` raises BackupError for an encrypted stream.
 
     Attributes:
         messages: the number of messages that were written.
@@ -72,6 +75,8 @@ class StreamExporter:
         write: Write,
         reporter: BackupReporter,
         what: str = "backup",
+        *,
+        plain_text: bool = False,
     ) -> None:
         self.messages = 0
         self.gaps: dict[str, backup_pb2.Gap] = {}
@@ -82,6 +87,7 @@ class StreamExporter:
         self._write = write
         self._reporter = reporter
         self._what = what
+        self._plain_text = plain_text
         self._servers_are_older = False
         self._created: dict[str, int] = {}
         """The creation time of each stream, which distinguishes it from a later stream of the same name."""
@@ -229,6 +235,12 @@ class StreamExporter:
         if is_unfinished(info):
             self._reporter.note(f"stream {name} was left by an interrupted restore, and lacks messages")
         exported = await self._read_state(name)
+        if is_encrypted(exported.description) and not self._plain_text:
+            raise BackupError(
+                f"stream {name!r} is encrypted, and a backup would store it as plain text, so none was made; "
+                "choose a place that is protected in another way, and give --no-encryption",
+                BackupFailureKind.USAGE,
+            )
         if not exported.description.has_all_state and not self._servers_are_older:
             self._servers_are_older = True
             self._reporter.note(

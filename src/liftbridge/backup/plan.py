@@ -31,6 +31,7 @@ from liftbridge.protocol.subjects import put_subjects
 from liftbridge.stream_state.description import (
     carried_settings,
     definition_of,
+    drop_former_age_limit,
     has_server_subject,
     inherited,
     settings_in_effect,
@@ -198,6 +199,7 @@ class RestorePlanner:
             source.items = [
                 each for each in source.items if (kind := kind_of(each)) and not kind.of_consumers
             ]
+        drop_former_age_limit(source.description)
         settings = carried_settings(source.description, planned.overrides, None)
         definition = planned.definition = with_settings(definition_of(source.description), settings)
         definition.name = planned.name

@@ -47,7 +47,7 @@ class RepartitioningExporter(StreamExporter):
         *,
         consumers: bool,
     ) -> None:
-        super().__init__(client, [name], write, reporter, "copy")
+        super().__init__(client, [name], write, reporter, "copy", plain_text=True)
         self._name = name
         self._partitions = partitions
         self._consumers = consumers

@@ -234,7 +234,7 @@ class Summary(_message.Message):
     def __init__(self, number: _Optional[int] = ..., created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., run: _Optional[str] = ..., parent_run: _Optional[str] = ..., complete: bool = ..., streams: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., new_bytes: _Optional[int] = ..., has_all_erasures: bool = ...) -> None: ...
 
 class StoredPartition(_message.Message):
-    __slots__ = ("stream", "partition", "first_offset", "next_offset", "truncations", "compacted", "objects", "erasures", "knows_expiry", "missed_deletions", "overtaken", "mirror_time")
+    __slots__ = ("stream", "partition", "first_offset", "next_offset", "truncations", "compacted", "objects", "erasures", "knows_expiry", "missed_deletions", "overtaken", "mirror_time", "expired")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -247,6 +247,7 @@ class StoredPartition(_message.Message):
     MISSED_DELETIONS_FIELD_NUMBER: _ClassVar[int]
     OVERTAKEN_FIELD_NUMBER: _ClassVar[int]
     MIRROR_TIME_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     first_offset: int
@@ -259,7 +260,8 @@ class StoredPartition(_message.Message):
     missed_deletions: int
     overtaken: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     mirror_time: int
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ..., next_offset: _Optional[int] = ..., truncations: _Optional[int] = ..., compacted: bool = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., erasures: _Optional[int] = ..., knows_expiry: bool = ..., missed_deletions: _Optional[int] = ..., overtaken: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., mirror_time: _Optional[int] = ...) -> None: ...
+    expired: _containers.RepeatedCompositeFieldContainer[OffsetRange]
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., first_offset: _Optional[int] = ..., next_offset: _Optional[int] = ..., truncations: _Optional[int] = ..., compacted: bool = ..., objects: _Optional[_Iterable[_Union[StoredObject, _Mapping]]] = ..., erasures: _Optional[int] = ..., knows_expiry: bool = ..., missed_deletions: _Optional[int] = ..., overtaken: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., mirror_time: _Optional[int] = ..., expired: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class ErasedInStream(_message.Message):
     __slots__ = ("stream", "created", "last_backup", "partitions")

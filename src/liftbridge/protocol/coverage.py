@@ -12,6 +12,7 @@ relate offsets to times. Only `find_uncovered` turns that into periods, for all 
 
 Nobody records the times of missing messages. An uncovered period therefore extends to the nearest marks, and
 it may have had no messages at all. Offsets that compaction, expiry or an erasure has emptied are not missing.
+The exception is the history in a bucket, which keeps messages beyond their expiry if a backup has read them.
 
 Invariant: a period counts as covered only if the marks prove that no missing offset belongs to it.
 
@@ -56,6 +57,7 @@ class Cause(enum.Enum):
     )
     NOT_KEPT = "the kept backups do not reach back that far"
     BETWEEN_BACKUPS = "retention or a purge has removed messages between two backups"
+    EXPIRED = "messages expired before a backup could copy them"
     OVERTAKEN = "retention or a purge has removed messages while the backup was reading"
     NOT_BACKED_UP = "its messages were stored or committed later than the backup"
     NOT_READ = "the last backup lacks the stream, or could not read the partition"
@@ -81,7 +83,8 @@ class Cause(enum.Enum):
 
 
 # A period without a start begins with the oldest message. These concern it only if it ends before that one.
-_BEFORE_THE_OLDEST = (Cause.REMOVED, Cause.NOT_KEPT, Cause.RECREATED)
+# It does not ask for expired messages either, unless they may still have existed at its end.
+_BEFORE_THE_OLDEST = (Cause.REMOVED, Cause.NOT_KEPT, Cause.RECREATED, Cause.EXPIRED)
 # A period without an end ends with the source. With these, the read ends earlier than that.
 _CUT_SHORT = (Cause.NOT_READ, Cause.UNCOMMITTED)
 

@@ -25,7 +25,8 @@ from liftbridge.core.metadata.model import (
 )
 from liftbridge.core.metadata.validation import dead_letter_namespace, dead_letter_subject
 from liftbridge.proto import api_pb2, backup_pb2
-from liftbridge.protocol.stream_settings import FIELDS
+from liftbridge.protocol.stream_settings import FIELDS, FORMER_MAX_AGE
+from liftbridge.util.quantities import MILLISECOND
 
 # Unless they are set explicitly, these settings are derived from the retention settings.
 _DERIVED = frozenset({"cleaner_interval_ms", "segment_max_bytes", "segment_max_age_ms"})
@@ -73,6 +74,22 @@ def subjects_of(description: backup_pb2.Stream) -> tuple[str, ...]:
 def settings_in_effect(description: backup_pb2.Stream) -> StreamSettings:
     """Return the effective settings of the exported stream. All are None in exports by older versions."""
     return settings_of_request(api_pb2.CreateStreamRequest.FromString(description.in_effect))
+
+
+def is_encrypted(description: backup_pb2.Stream) -> bool:
+    return bool(settings_in_effect(description).encryption or definition_of(description).encryption.value)
+
+
+def drop_former_age_limit(description: backup_pb2.Stream) -> None:
+    """Remove the age limit that a stream had only as the default of releases up to 0.9.0.
+
+    Nobody has asked for that limit, and it would delete the messages of an older backup after its restore.
+    """
+    in_effect = api_pb2.CreateStreamRequest.FromString(description.in_effect)
+    is_own = definition_of(description).HasField("retentionMaxAge")
+    if not is_own and in_effect.retentionMaxAge.value == FORMER_MAX_AGE // MILLISECOND:
+        in_effect.retentionMaxAge.value = 0
+        description.in_effect = in_effect.SerializeToString(deterministic=True)
 
 
 def carried_settings(

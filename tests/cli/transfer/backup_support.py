@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import threading
 from contextlib import contextmanager
@@ -12,6 +13,8 @@ from calls import TIMEOUT, partition_metadata, until
 from cli_support import cli, started
 from table_support import read
 
+from liftbridge.backup.file_format import read_blocks
+from liftbridge.backup.objects.store import ObjectStore, StorageAddress
 from liftbridge.proto import api_pb2
 from liftbridge.tables import table
 
@@ -64,6 +67,14 @@ def listed(url):
 
 def values(name, url, **arguments):
     return read(table(name, source=url, **arguments))["value"].to_pylist()
+
+
+def stored_bytes(url):
+    """Everything that the objects at a path contain, decompressed."""
+    store = ObjectStore(StorageAddress.of(url))
+    contents = filter(None, map(store.get, store.list("")))
+    blocks = (block for each in contents for block in read_blocks(io.BytesIO(each), url, each[:8]))
+    return b"".join(block.SerializeToString() for block in blocks)
 
 
 def at(nanoseconds):

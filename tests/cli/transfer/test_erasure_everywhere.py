@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from itertools import islice, takewhile
 
 import pytest
+from backup_support import stored_bytes
 from calls import NatsClient, fresh, read_all, subscribe, until
 from cli_support import cli
 from erasure_support import back_up_here, files_with, secret
@@ -208,6 +209,7 @@ def mirror(scene):
 def bucket(scene):
     scene.back_up()
     name, url = scene.name, scene.url
+    yield stored_bytes(url)
     since, until_ = Timestamp(scene.begin), Timestamp(scene.end)
     for stream in name, f"{name}.dead":
         yield from _rows(stream, source=url)

@@ -25,13 +25,13 @@ def change_values(site, name, seed):
     call(site, values.create, 1)
     site.other.command("mirror", "create", name, "--from", site.name)
     for _ in range(2):
-        site.command("backup", name, "-o", targets["incremental"])
+        site.command("backup", name, "--no-encryption", "-o", targets["incremental"])
         for change in chance.sample(CHANGES, len(CHANGES)):
             call(site, values.step, change)
     call(site.other, values.check_mirror, name)
     call(site, values.check, name)
     for kind, target in targets.items():
-        site.command("backup", name, "-o", target)
+        site.command("backup", name, "--no-encryption", "-o", target)
         site.other.command("restore", target, "--as", f"{name}-{kind}", "--subject", f"{name}-{kind}.*")
         call(site.other, values.check, f"{name}-{kind}")
     trio.run(values.check_files, [site.server.data_dir, site.other.server.data_dir])

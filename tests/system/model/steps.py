@@ -349,13 +349,13 @@ class Scenario:
             return SKIPPED
         place = _choose(list(self.stream.messages), message)
         if self.stream.is_erasable(place):
-            # Unlike the command, this leaves the dead letters, which must not bring the job back.
             done = self.client.cluster.delete_message(
                 self.stream.name, place.offset, partition=place.partition
             )
             assert done.complete
             self.erasures.append((place, self.stream.messages[place]))
-            self.stream.erase(place)
+            self.erasures += ((None, each) for each in self.stream.letters if each.place == place)
+            self.stream.erase_with_letters(place)
         else:
             with pytest.raises(sync.RpcError, match="newest"):
                 self.client.cluster.delete_message(self.stream.name, place.offset, partition=place.partition)
@@ -434,7 +434,9 @@ class Scenario:
         stream = self.stream
         file = self.site.server.directory / f"{next(_numbers)}.backup"
         target = f"s3://{BUCKET}/{self.site.name}/{stream.name}" if s3 else file
-        made = self.site.command("backup", "--all" if everything else stream.name, "-o", target)
+        made = self.site.command(
+            "backup", "--all" if everything else stream.name, "-o", target, "--no-encryption"
+        )
         self.backups.append(Backup(made["file"], deepcopy(stream)))
         if s3:
             self.newest_in_s3 = self.backups[-1].stream

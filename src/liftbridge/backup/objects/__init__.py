@@ -4,8 +4,11 @@ store.py        requests to the storage, and their errors
 manifest.py     the names and the contents of objects
 leases.py       announces a running backup or restore to other processes
 incremental.py  decides which messages are sent
+expiry.py       finds the messages that expired before they were read
 upload.py       a whole backup, up to its manifest
 pruning.py      deletes what no backup needs
+erasures.py     decides which messages are erased
+scrubbing.py    removes their bytes
 history.py      merges the manifests of successive backups
 reading.py      chooses backups and reads them, for restores and tables
 prefetch.py     runs requests concurrently

@@ -1,9 +1,9 @@
 """Decides which messages in a bucket are erased. Every read and restore of a bucket goes through it.
 
-Objects never change, so an erasure is applied when they are read. Each backup adds the erasures of its
-streams (`core/metadata/erasures.py`) to those of the backup before, and stores the sum in its manifest. A
-reader therefore needs only the newest manifest, whichever backups it reads. Manifests of older versions lack
-the sum, and are added up on the way.
+An erasure is applied when objects are read, because `scrubbing.py` may not have removed its bytes yet. Each
+backup adds the erasures of its streams (`core/metadata/erasures.py`) to those of the backup before, and
+stores the sum in its manifest. A reader therefore needs only the newest manifest, whichever backups it reads.
+Manifests of older versions lack the sum, and are added up on the way.
 
 | erased | hides |
 |---|---|
@@ -12,6 +12,7 @@ the sum, and are added up on the way.
 | a key | also those up to the erasure's time that the stream no longer has in its other partitions |
 | a key | also those up to the erasure's time in earlier streams of that name, and before a truncation |
 | a message that a restore had brought | the one with its offset and timestamp in those earlier streams |
+| an offset or a key | also the dead letters of those messages, which the cluster may no longer have had |
 
 Invariants:
 - An erasure stays in the bucket for as long as a backup that it concerns, even if its stream is deleted.
@@ -24,8 +25,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import starmap
 from operator import itemgetter
 
@@ -37,6 +38,8 @@ from liftbridge.backup.objects.store import ObjectMissingError, ObjectStore
 from liftbridge.core.metadata.erasures import ERASED_KEY, INHERITED, WHOLE_KEY, keys_at
 from liftbridge.core.offset_ranges import OffsetRanges, joined, without
 from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.protocol.dead_letters import origin_of
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.stream_state.kinds import erased_since
 from liftbridge.stream_state.messages import offset_of
 
@@ -125,15 +128,48 @@ class _StreamErasures:
         return self._times
 
 
+def _overlaps(offsets: OffsetRanges, first: int, last: int) -> bool:
+    index = bisect_right(offsets, first, key=itemgetter(1))
+    return index < len(offsets) and offsets[index][0] <= last
+
+
+class _ErasedJobFilter:
+    """The erasures of all streams of one name, by creation time, as they apply to their dead letters."""
+
+    def __init__(self, streams: Mapping[int, _StreamErasures]) -> None:
+        self._streams = streams
+        self._created = sorted(streams)
+        self._keys = [times for each in streams.values() if (times := each.times())]
+        partitions = [item for each in streams.values() for item in each.partitions.items()]
+        self._inherited = {(number, *message) for number, each in partitions for message in each.inherited}
+        self.is_empty = not self._keys and not any(each.offsets for _, each in partitions)
+
+    def is_erased(self, letter: api_pb2.Message) -> bool:
+        job = origin_of(letter.headers)
+        if min(job) < 0:
+            return False
+        if job in self._inherited or any(keys.covers(letter.key, job.timestamp) for keys in self._keys):
+            return True
+        # A job belongs to the last stream that was created before it.
+        index = bisect_right(self._created, job.timestamp)
+        erased = self._streams[self._created[index - 1]].partitions.get(job.partition) if index else None
+        return erased is not None and _overlaps(erased.offsets, job.offset, job.offset)
+
+
 class ErasedMessageFilter:
-    """The table above for one partition. `successors` are the later streams of the same name."""
+    """The table above for one partition.
+
+    `successors` are the later streams of the same name, and `sources` those whose dead letters it may have.
+    """
 
     def __init__(
         self,
         stream: _StreamErasures,
         partition: backup_pb2.StoredPartition,
         successors: Sequence[_StreamErasures],
+        sources: Mapping[int, _StreamErasures],
     ) -> None:
+        self._jobs = _ErasedJobFilter(sources)
         number = partition.partition
         own = stream.partitions.get(number, _PartitionErasures())
         self._offsets = own.offsets
@@ -154,21 +190,23 @@ class ErasedMessageFilter:
     def is_erased(self, message: api_pb2.Message) -> bool:
         key, offset, time = message.key, message.offset, message.timestamp
         return (
-            self._has_offsets(offset, offset)
+            _overlaps(self._offsets, offset, offset)
             or (offset, time) in self._inherited
             or self._keys.covers(key, offset)
             or (offset < self._first_offset and self._removed_keys.covers(key, time))
             or any(keys.covers(key, time) for keys in self._later_keys)
+            or (not self._jobs.is_empty and self._jobs.is_erased(message))
         )
 
     def may_concern(self, stored: backup_pb2.StoredObject) -> bool:
         """Return whether an object may have an erased message, so that its messages must be parsed."""
-        has_keys = self._keys or self._removed_keys or self._later_keys
-        return bool(has_keys or self._inherited) or self._has_offsets(stored.first_offset, stored.last_offset)
-
-    def _has_offsets(self, first: int, last: int) -> bool:
-        index = bisect_right(self._offsets, first, key=itemgetter(1))
-        return index < len(self._offsets) and self._offsets[index][0] <= last
+        return (
+            bool(self._later_keys or self._inherited)
+            or stored.first_offset <= self._keys.last
+            or (stored.first_offset < self._first_offset and bool(self._removed_keys))
+            or _overlaps(self._offsets, stored.first_offset, stored.last_offset)
+            or not self._jobs.is_empty
+        )
 
 
 class BucketErasures:
@@ -202,7 +240,7 @@ class BucketErasures:
             elif (manifest := read(number)) is None:
                 continue
             elif manifest.summary.has_all_erasures:
-                erasures._add_sum(manifest)
+                erasures._add_sum(manifest.erased)
                 break
             else:
                 later.append(number)
@@ -212,8 +250,8 @@ class BucketErasures:
 
     # -- adding up
 
-    def _add_sum(self, manifest: BackupManifest) -> None:
-        for stored in manifest.erased:
+    def _add_sum(self, erased: Iterable[backup_pb2.ErasedInStream]) -> None:
+        for stored in erased:
             stream = self._streams[stored.stream].setdefault(stored.created, _StreamErasures())
             stream.last_backup = stored.last_backup
             for partition in stored.partitions:
@@ -280,6 +318,42 @@ class BucketErasures:
                 )
         manifest.summary.has_all_erasures = True
 
+    # -- for scrubbing
+
+    @property
+    def has_any(self) -> bool:
+        return any(
+            partition.offsets or partition.keys or partition.inherited
+            for streams in self._streams.values()
+            for stream in streams.values()
+            for partition in stream.partitions.values()
+        )
+
+    def except_for(self, erased: Iterable[backup_pb2.ErasedInStream]) -> BucketErasures:
+        """Return the erasures that an earlier sum lacks."""
+        earlier = BucketErasures(self._store)
+        earlier._add_sum(erased)
+        new = BucketErasures(self._store)
+        for name, streams in self._streams.items():
+            for created, stream in streams.items():
+                known = earlier._streams[name].get(created, _StreamErasures()).partitions
+                added = new._streams[name][created] = _StreamErasures(stream.last_backup)
+                for number, each in stream.partitions.items():
+                    added.partitions[number] = replace(
+                        each,
+                        offsets=without(each.offsets, known[number].offsets),
+                        keys=each.keys - known[number].keys,
+                        inherited=each.inherited - known[number].inherited,
+                    )
+        return new
+
+    def filter_of_upload(self, number: int, content: backup_pb2.Messages) -> ErasedMessageFilter:
+        """Return the filter for messages that an attempt at a backup has sent, and that no manifest lists."""
+        streams = self._streams[content.stream]
+        created = next((created for created, each in streams.items() if each.last_backup >= number), 0)
+        description = backup_pb2.Stream(name=content.stream, created=created)
+        return self.filter(description, backup_pb2.StoredPartition(partition=content.partition))
+
     # -- reading
 
     def _stream(self, description: backup_pb2.Stream) -> _StreamErasures:
@@ -291,7 +365,9 @@ class BucketErasures:
         streams = self._streams[description.name]
         known = description.created in streams
         successors = list(streams.values())[list(streams).index(description.created) + 1 if known else 0 :]
-        return ErasedMessageFilter(self._stream(description), partition, successors)
+        source = description.name.removesuffix(DEAD_LETTER_SUFFIX)
+        sources = self._streams.get(source, {}) if source != description.name else {}
+        return ErasedMessageFilter(self._stream(description), partition, successors, sources)
 
     def state(self, description: backup_pb2.Stream) -> Iterator[backup_pb2.Block]:
         """Yield the latest erasures as state, so that a restored stream's dead letters bring nothing back."""

@@ -65,7 +65,7 @@ class _PartitionHistory:
         self.is_current = False
         self._is_stored = is_stored
         self._lost: list[range] = []  # the offsets of objects that the storage lacks
-        self._missing: list[MissingOffsets] = []  # offsets that were removed before a backup read them
+        self._missing: list[MissingOffsets] = []  # offsets that were gone before a backup read them
         self._given_up: set[tuple[int, int]] = set()
         self._replaced: dict[tuple[Cause, int], ReplacedMessages] = {}
         self._marks: set[TimeMark] = set()  # besides those of the objects
@@ -132,6 +132,9 @@ class _PartitionHistory:
             if missing := range(max(first, self.end), next_offset):
                 cause = Cause.BETWEEN_BACKUPS if missing.start else Cause.NOT_KEPT
                 self._missing.append(MissingOffsets(cause, missing))
+        for expired in new.expired:
+            if missing := range(max(expired.first, self.end), expired.next):
+                self._missing.append(MissingOffsets(Cause.EXPIRED, missing))
         if not stored.objects:
             stored.first_offset = new.first_offset
         last = stored.objects[-1].last_offset if stored.objects else -1

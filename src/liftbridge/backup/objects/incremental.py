@@ -27,14 +27,17 @@ import time
 import zlib
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import takewhile
 
 import trio
 
 from liftbridge import client as lc
 from liftbridge.backup.export import Advance, StreamExporter
+from liftbridge.backup.file_inventory import recorded_inventories
+from liftbridge.backup.objects.expiry import ExpiredOffsetFinder
 from liftbridge.backup.objects.manifest import (
     BackupManifest,
     data_name,
@@ -44,6 +47,7 @@ from liftbridge.backup.objects.store import MAX_CONCURRENT_REQUESTS, ListedObjec
 from liftbridge.backup.read_ahead import Write
 from liftbridge.backup.reporting import BackupReporter
 from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.stream_state.kinds import erased_since
 from liftbridge.stream_state.messages import (
     checksum_of,
     decode_stored,
@@ -118,7 +122,9 @@ class _PartitionBackupChunker:
         partition: backup_pb2.StoredPartition,
         old: Iterable[backup_pb2.StoredObject],
         uploads: ObjectUploader,
+        expired: ExpiredOffsetFinder,
     ) -> None:
+        self.expired = expired
         self._partition = partition
         self._old = deque(old)
         self._uploads = uploads
@@ -154,13 +160,13 @@ class _PartitionBackupChunker:
     def _append(self, messages: Sequence[bytes], block: backup_pb2.Block) -> None:
         """Add some or all messages of a block to the object."""
         stored = self._object
-        parse = api_pb2.Message.FromString
+        parsed = list(map(api_pb2.Message.FromString, messages))
+        self.expired.add(parsed)
         if not self._blocks:
-            first = parse(messages[0])
-            stored.first_offset = first.offset
-            stored.first_time = stored.newest_time = first.timestamp
-        stored.newest_time = max(stored.newest_time, *[parse(each).timestamp for each in messages])
-        stored.last_offset = offset_of(messages[-1])
+            stored.first_offset = parsed[0].offset
+            stored.first_time = stored.newest_time = parsed[0].timestamp
+        stored.newest_time = max(stored.newest_time, *[each.timestamp for each in parsed])
+        stored.last_offset = parsed[-1].offset
         stored.last_checksum = zlib.crc32(messages[-1])
         stored.expires = min(filter(None, [stored.expires, *map(expiry_of, messages)]), default=0)
         stored.messages += len(messages)
@@ -174,6 +180,7 @@ class _PartitionBackupChunker:
 
     async def cut(self) -> None:
         """Finish the current object, and upload it unless the previous backup has an equal one."""
+        self.expired.record()
         if not self._blocks:
             return
         new = self._object
@@ -205,6 +212,7 @@ class IncrementalBackup(StreamExporter):
     Attributes:
         missed: for each stream, the number of offsets that were removed after the previous backup, before
             this one could read them.
+        expired: for each stream, the number of messages that had expired before any backup read them.
     """
 
     def __init__(
@@ -215,10 +223,13 @@ class IncrementalBackup(StreamExporter):
         usable: Mapping[str, ListedObject],
         uploads: ObjectUploader,
         reporter: BackupReporter,
+        *,
+        plain_text: bool,
     ) -> None:
-        super().__init__(client, names, self._take, reporter)
+        super().__init__(client, names, self._take, reporter, plain_text=plain_text)
         self.manifest = BackupManifest()
         self.missed = Counter[str]()
+        self.expired = Counter[str]()
         self._base = base
         self._usable = usable
         self._uploads = uploads
@@ -235,6 +246,7 @@ class IncrementalBackup(StreamExporter):
                     kept.compacted = old.compacted
                     kept.erasures = old.erasures
                     kept.knows_expiry = old.knows_expiry
+                    kept.expired.extend(old.expired)
                     # End before a lost object, because the next backup continues after the last one.
                     kept.objects.extend(takewhile(self._is_usable, old.objects))
         # The entries were added in the order in which the leaders answered.
@@ -247,6 +259,11 @@ class IncrementalBackup(StreamExporter):
                 f"retention or a purge has removed {counted(count, 'message')} of stream {name} since backup "
                 f"{self._base.summary.number}, so no backup has them; to keep all, back up more often or "
                 "raise the retention"
+            )
+        for name, count in sorted((+self.expired).items()):
+            self._reporter.note(
+                f"{counted(count, 'message')} of stream {name} expired before a backup could copy them; to "
+                "keep all, back up more often or give them a longer time to live"
             )
 
     def _record_overtaken(self, gap: lc.Gap) -> None:
@@ -266,7 +283,12 @@ class IncrementalBackup(StreamExporter):
             await self._chunkers[block.messages.stream, block.messages.partition].add(block)
         elif block.HasField("partition_end"):
             end = block.partition_end
-            await self._chunkers.pop((end.stream, end.partition)).finish(end.next_offset)
+            chunker = self._chunkers.pop((end.stream, end.partition))
+            gap = self.gaps.get(end.stream)
+            if gap is None or not (gap.deleted or end.partition in gap.partitions):
+                chunker.expired.skip_to(end.next_offset)
+            await chunker.finish(end.next_offset)
+            self.expired[end.stream] += chunker.expired.missed
         else:
             self.manifest.add(block)
 
@@ -353,9 +375,22 @@ class IncrementalBackup(StreamExporter):
             start = kept[-1].last_offset + 1
             usable = objects[len(kept) :]
             advance(start - found.first_offset)
+            for each in old.expired:
+                if offsets := range(max(each.first, found.first_offset), min(each.next, start)):
+                    new.expired.add(first=offsets.start, next=offsets.stop)
             found = replace(found, first_offset=start)
-        self._chunkers[name, number] = _PartitionBackupChunker(new, usable, self._uploads)
+        explained = partial(self._erased_or_lost, name, number)
+        expired = ExpiredOffsetFinder(new, found.first_offset, self._base.end_of(old), explained)
+        self._chunkers[name, number] = _PartitionBackupChunker(new, usable, self._uploads, expired)
         await super()._write_partition(name, number, found, write, advance)
+
+    def _erased_or_lost(self, name: str, number: int) -> Iterator[tuple[int, int]]:
+        """Yield the ranges of offsets for which the servers have reported why they are empty."""
+        state = (item for block in self.manifest.state.get(name, ()) for item in block.states.items)
+        erased, _ = erased_since((item for item in state if item.partition == number), 0)
+        yield from ((offset, offset + 1) for offset in erased)
+        if inventory := recorded_inventories(self.manifest.streams[name]).get(number):
+            yield from ((offsets.start, offsets.stop) for _, offsets in inventory.missing)
 
     async def _lacks_deletions(
         self, name: str, number: int, last: backup_pb2.StoredObject, high_watermark: int

@@ -2,8 +2,9 @@
 
     backups/0000000007          the manifest of backup 7
     data/0000000007/<digest>    messages of one partition, which an attempt at backup 7 has sent
+    scrubbed                    the erasures whose messages are gone from the data objects (`scrubbing.py`)
 
-Both kinds of object use the block format of a backup file (`backup/file_format.py`), each with its own magic
+All kinds of object use the block format of a backup file (`backup/file_format.py`), each with its own magic
 number. A manifest has `StoredPartition` blocks instead of messages. They list all objects that the backup
 needs, so no backup depends on another backup's manifest. The digest in a name lets a retry reuse the objects
 of an interrupted attempt.
@@ -11,7 +12,7 @@ of an interrupted attempt.
 Invariants:
 - A backup exists when its manifest does. The manifest is written last, and only if none
   with its number exists.
-- No object is ever changed.
+- No manifest is ever changed. A data object only loses erased messages, and keeps its name and checksum.
 - A manifest names only objects with its own number, and those that the manifest before it names.
 
 Tests: tests/cli/transfer/test_object_backups.py.
@@ -22,20 +23,28 @@ from __future__ import annotations
 import hashlib
 import io
 import re
-from collections.abc import Iterable, Iterator
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 
 from liftbridge.backup.file_format import BackupFileError, BackupWriter, read_blocks
 from liftbridge.backup.objects.store import ObjectStore
-from liftbridge.proto import backup_pb2
-from liftbridge.stream_state.messages import checksum_of
+from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.stream_state.messages import checksum_of, offset_of
+from liftbridge.util.quantities import INT64_MAX
 
 MANIFESTS = "backups"
 DATA = "data"
+SCRUBBED = "scrubbed"
 _MANIFEST_MAGIC = b"LBMANIFE"
 _DATA_MAGIC = b"LBOBJECT"
+_SCRUBBED_MAGIC = b"LBSCRUBD"
 _MANIFEST_NAME = re.compile(rf"{MANIFESTS}/([0-9]{{10}})")
 _DATA_NAME = re.compile(rf"{DATA}/([0-9]{{10}})/[0-9a-f]{{32}}")
+# Readers ignore messages beyond the `last_offset` of an object, and no real one has this offset.
+_FILLER_OFFSET = INT64_MAX
+_CRC_POLYNOMIAL = 0x1DB710641  # that of zlib, reflected, with all 33 bits
 _SUMMARY_BYTES = 4096
 _ZSTD_LEVEL = 1  # level 3 takes five times as long for messages that cannot be compressed
 
@@ -162,20 +171,60 @@ def encode_messages(blocks: Iterable[backup_pb2.Block]) -> bytes:
     return _encoded(_DATA_MAGIC, blocks, backup_pb2.End())
 
 
+def encode_remaining(blocks: Sequence[backup_pb2.Block], checksum: int) -> bytes:
+    """Return the content of a data object that has lost messages, but still has its `checksum`.
+
+    Many manifests may list that checksum, and could not all be replaced at once. The object therefore ends
+    with a filler, a message whose last four bytes make up for the messages that are gone.
+    """
+    start = api_pb2.Message(offset=_FILLER_OFFSET, value=bytes(4)).SerializeToString()[:-4]
+    before = zlib.crc32(start, _checksum_of_blocks(blocks))
+    # Run the CRC backwards over four bytes, from the result that they have to give.
+    register = checksum ^ 0xFFFFFFFF
+    for _ in range(32):
+        register = (register << 1) ^ (_CRC_POLYNOMIAL if register >> 31 else 0)
+    filler = start + (register ^ before ^ 0xFFFFFFFF).to_bytes(4, "little")
+    place = blocks[0].messages
+    last = backup_pb2.Messages(stream=place.stream, partition=place.partition, messages=[filler])
+    return encode_messages(
+        [*(each for each in blocks if each.messages.messages), backup_pb2.Block(messages=last)]
+    )
+
+
+def read_messages(store: ObjectStore, name: str, data: bytes) -> tuple[list[backup_pb2.Block], int]:
+    """Return the blocks of a data object, without a filler, and its checksum. Raises BackupFileError."""
+    blocks = list(read_blocks(io.BytesIO(data), f"{store}/{name}", _DATA_MAGIC))[:-1]
+    checksum = _checksum_of_blocks(blocks)
+    if blocks and (last := blocks[-1].messages.messages) and offset_of(last[-1]) == _FILLER_OFFSET:
+        blocks.pop()
+    return blocks, checksum
+
+
 def decode_messages(
     store: ObjectStore, stored: backup_pb2.StoredObject, data: bytes
 ) -> list[backup_pb2.Block]:
     """Verify the downloaded `data` of an object, and return its blocks. Raises BackupFileError."""
-    where = f"{store}/{stored.name}"
-    blocks = list(read_blocks(io.BytesIO(data), where, _DATA_MAGIC))[:-1]
-    checksum = 0
-    for block in blocks:
-        checksum = checksum_of(block.messages.messages, checksum)
+    blocks, checksum = read_messages(store, stored.name, data)
     if checksum != stored.checksum:
         raise BackupFileError(
-            f"{where} does not contain the messages that its backup uploaded; use another backup"
+            f"{store}/{stored.name} does not contain the messages that its backup uploaded; use another "
+            "backup"
         )
     return blocks
+
+
+def encode_scrubbed(erased: Iterable[backup_pb2.ErasedInStream]) -> bytes:
+    return _encoded(_SCRUBBED_MAGIC, (backup_pb2.Block(erased=each) for each in erased), backup_pb2.End())
+
+
+def decode_scrubbed(store: ObjectStore, data: bytes) -> list[backup_pb2.ErasedInStream]:
+    """Parse the object `scrubbed`. Raises BackupFileError."""
+    blocks = read_blocks(io.BytesIO(data), f"{store}/{SCRUBBED}", _SCRUBBED_MAGIC)
+    return [block.erased for block in blocks if block.HasField("erased")]
+
+
+def _checksum_of_blocks(blocks: Iterable[backup_pb2.Block]) -> int:
+    return checksum_of(chain.from_iterable(block.messages.messages for block in blocks))
 
 
 def _encoded(magic: bytes, blocks: Iterable[backup_pb2.Block], end: backup_pb2.End) -> bytes:

@@ -51,7 +51,7 @@ from liftbridge.backup.objects.store import (
 from liftbridge.backup.reporting import BackupError, BackupFailureKind
 from liftbridge.core.metadata.erasures import KEPT
 from liftbridge.proto import api_pb2, backup_pb2
-from liftbridge.protocol.coverage import Inventory, Period, UncoveredPeriod, find_uncovered
+from liftbridge.protocol.coverage import Cause, Inventory, Period, UncoveredPeriod, find_uncovered
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.stream_state.messages import checksum_of, offset_of
 from liftbridge.util.formatting import time_as_text
@@ -264,8 +264,9 @@ class ObjectBackupReader:
         for partition, some in objects_by_partition:
             end = _end_of(partition, some, period)
             end.removed.extend(partition.overtaken)
-            for _, offsets in missing.get((partition.stream, partition.partition), ()):
-                end.removed.add(first=offsets.start, next=offsets.stop)
+            for cause, offsets in missing.get((partition.stream, partition.partition), ()):
+                if cause is not Cause.EXPIRED:  # such a range also has the messages that did not expire
+                    end.removed.add(first=offsets.start, next=offsets.stop)
             start = _start_of(partition, end.removed, _period_of(partition, period))
             end.removed.add(next=start)
             for blocks in self._trimmed(manifest, partition, islice(fetched, len(some))):

@@ -162,12 +162,18 @@ class ObjectStore:
         url = f"{self._address.scheme}://{self._address.bucket}/{quote(self._address.path)}"
         return self._call("use", lambda: from_url(url, client_options=options, retry_config=retries))
 
-    def put(self, name: str, data: bytes, *, new: bool = False) -> None:
-        """Write an object. With `new`, raises ObjectExistsError if it exists."""
+    def put(self, name: str, data: bytes, *, new: bool = False) -> bool:
+        """Write an object, and return whether the bucket keeps versions of its objects.
+
+        With `new`, raises ObjectExistsError if it exists.
+        """
         mode = "create" if new else "overwrite"
-        self._request(f"write {name} to", lambda at: at.put(name, data, mode=mode, use_multipart=False))
+        result = self._request(
+            f"write {name} to", lambda at: at.put(name, data, mode=mode, use_multipart=False)
+        )
         with self._lock:
             self.sent += len(data)
+        return result["version"] is not None
 
     def get(self, name: str, most: int | None = None) -> bytes:
         """Read an object, or its first bytes. Raises ObjectMissingError."""

@@ -5,6 +5,7 @@ the manifest. Of two backups with the same number, the storage lets only one cre
 
 Invariants:
 - Earlier backups stay unchanged until a newer one exists, even if this one fails.
+- A backup succeeds only if the bytes of the erased messages are gone from the objects (`scrubbing.py`).
 - A failed run leaves its uploaded objects in place, so that the next attempt can reuse them.
 
 Tests: tests/cli/transfer/test_object_backups.py.
@@ -27,6 +28,7 @@ from liftbridge.backup.objects.incremental import IncrementalBackup, ObjectUploa
 from liftbridge.backup.objects.leases import StorageLease
 from liftbridge.backup.objects.manifest import DATA, BackupManifest, backup_of, manifest_name
 from liftbridge.backup.objects.pruning import KeepPolicy, prune
+from liftbridge.backup.objects.scrubbing import ScrubResult, scrub
 from liftbridge.backup.objects.store import ObjectExistsError, ObjectMissingError, ObjectStore, StorageAddress
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.proto import backup_pb2
@@ -51,6 +53,7 @@ async def back_up(
     full: bool,
     keep: KeepPolicy | None,
     deletions: bool,
+    plain_text: bool = False,
 ) -> BackupAttempt:
     """Make a backup in object storage.
 
@@ -60,6 +63,7 @@ async def back_up(
         full: whether to send everything, and not only what is new.
         keep: which backups to keep afterwards. None keeps all.
         deletions: whether a stream that is deleted meanwhile makes the backup incomplete.
+        plain_text: whether encrypted streams may be stored as plain text, instead of being refused.
     """
     address = StorageAddress.of(url)
     if address.number is not None:
@@ -70,8 +74,9 @@ async def back_up(
         await _blocking(lease.take)
         await _wait_for_others(store, lease, reporter)
         upload = BackupAttempt(store, client, reporter, full=full)
-        fault = await upload.make(names, deletions=deletions)
+        fault = await upload.make(names, deletions=deletions, plain_text=plain_text)
         upload.deleted = await _blocking(upload.clean_up, lease, keep)
+        await _blocking(upload.remove_erased)
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(lease.release)
@@ -107,9 +112,10 @@ class BackupAttempt:
 
     Attributes:
         messages: the number of uploaded messages.
-        missed: the number of messages that were removed before any backup had read them.
+        missed: the number of messages that were removed or had expired before any backup read them.
         saved: the streams that were backed up completely.
         deleted: the numbers of the older backups that it has deleted.
+        scrubbed: what it has done about the bytes of erased messages.
     """
 
     def __init__(
@@ -121,19 +127,22 @@ class BackupAttempt:
         self.saved: list[str] = []
         self.store = store
         self.deleted: list[int] = []
+        self.scrubbed = ScrubResult()
+        self._erasures = BucketErasures(store)
+        self._manifest = BackupManifest()
         self._client = client
         self._reporter = reporter
         self._full = full
         self._left: list[str] = []
         """Objects that interrupted attempts have left."""
 
-    async def make(self, names: Sequence[str], *, deletions: bool) -> BackupError | None:
+    async def make(self, names: Sequence[str], *, deletions: bool, plain_text: bool) -> BackupError | None:
         """Upload the objects and the manifest. Return the error that describes any gaps, or None."""
         store = self.store
         summary = self.summary
         base = await _blocking(self._base)
         await self._check_base(base, names)
-        erasures = await _blocking(BucketErasures.load, store, self._reporter.note, base)
+        self._erasures = await _blocking(BucketErasures.load, store, self._reporter.note, base)
         listed = await _blocking(store.list, DATA)
         lost = sum(each.name not in listed for each in base.objects())
         if lost:
@@ -145,15 +154,22 @@ class BackupAttempt:
         async with trio.open_nursery() as tasks:
             uploads = ObjectUploader(store, summary.number, listed, tasks)
             backup = IncrementalBackup(
-                self._client, names, base, {} if self._full else listed, uploads, self._reporter
+                self._client,
+                names,
+                base,
+                {} if self._full else listed,
+                uploads,
+                self._reporter,
+                plain_text=plain_text,
             )
             await backup.run()
         fault = backup.fault(deletions=deletions)
         self.messages = uploads.messages
-        self.missed = backup.missed.total()
+        self.missed = backup.missed.total() + backup.expired.total()
+        self._manifest = backup.manifest
         self.saved = backup.saved
         self._summarize(backup.manifest, complete=fault is None)
-        await _blocking(erasures.record_in, backup.manifest)
+        await _blocking(self._erasures.record_in, backup.manifest)
         await _blocking(self._commit, backup.manifest)
         # Interrupted attempts may have left objects under this backup's number or the previous one. Both
         # numbers now have a manifest, so any such object that neither manifest lists is garbage.
@@ -253,3 +269,20 @@ class BackupAttempt:
                 raise BackupError(text, error.failure) from None
             self._reporter.note(f"the leftovers of earlier backups could not be deleted: {error}")
         return []
+
+    def remove_erased(self) -> None:
+        """Remove the bytes of erased messages from the objects of all backups. Raises BackupError."""
+        store = self.store
+        try:
+            self.scrubbed = scrub(store, self._erasures, self._manifest)
+        except BackupError as error:
+            raise BackupError(
+                f"{store}#{self.summary.number} was created, but older objects may still have erased "
+                f"messages: {error}. The next backup removes them",
+                error.failure,
+            ) from None
+        if self.scrubbed.in_versions:
+            self._reporter.note(
+                f"the bucket of {store} is versioned, so noncurrent versions of its objects keep the erased "
+                "messages; delete those versions, or add a lifecycle rule that does"
+            )

@@ -42,6 +42,11 @@ def parser() -> argparse.ArgumentParser:
     top.add_argument("--all", action="store_true", help="back up all streams")
     text = "the file to write, - for standard output, or s3://BUCKET/PATH for incremental backups"
     completes(top.add_argument("--output", "-o", metavar="FILE", required=True, help=text), "file")
+    top.add_argument(
+        "--no-encryption",
+        action="store_true",
+        help="store encrypted streams as plain text; without this, their backup is refused",
+    )
     stored = top.add_argument_group("object storage")
     stored.add_argument(
         "--keep", type=integer(1), metavar="N", help="afterwards delete all but the newest N complete backups"
@@ -87,7 +92,12 @@ async def _backup(options: argparse.Namespace, client: lc.Client, output: Comman
             await _to_device(options, client, path, names)
             return
         backup, kept = await write_backup_file(
-            client, names, path, TerminalReporter(), deletions=not options.all
+            client,
+            names,
+            path,
+            TerminalReporter(),
+            deletions=not options.all,
+            plain_text=options.no_encryption,
         )
     except (OSError, BackupFileError) as error:
         if isinstance(error, lc.LiftbridgeError):  # some client errors are also OSErrors
@@ -120,17 +130,20 @@ async def _to_storage(
         full=options.full,
         keep=keep,
         deletions=not options.all,
+        plain_text=options.no_encryption,
     )
     made = upload.summary
     store = upload.store
     deleted = upload.deleted
+    scrubbed = upload.scrubbed.objects
     where = f"{store}#{made.number}"
     output.result(
         f"{counted(made.messages, 'message')} of {counted(made.streams, 'stream')} "
         f"{'is' if made.messages == 1 else 'are'} in {plain(where)}; "
         f"sent {counted(upload.messages, 'message')}, {store.sent} bytes in "
         f"{counted(store.requests, 'request')}"
-        + (f"; deleted {counted(len(deleted), 'older backup')}" if deleted else ""),
+        + (f"; deleted {counted(len(deleted), 'older backup')}" if deleted else "")
+        + (f"; removed erased messages from {counted(scrubbed, 'object')}" if scrubbed else ""),
         {
             "file": where,
             "backup": made.number,
@@ -142,6 +155,8 @@ async def _to_storage(
             "sent_bytes": store.sent,
             "requests": store.requests,
             "deleted_backups": deleted,
+            "scrubbed_objects": scrubbed,
+            "erased_in_versions": upload.scrubbed.in_versions,
         },
     )
 
@@ -179,7 +194,7 @@ async def _write_unverified(
     options: argparse.Namespace, client: lc.Client, file: BinaryDestination, names: Sequence[str]
 ) -> None:
     """Write a backup to an output that cannot be read back. Raises BackupError if it is incomplete."""
-    backup = await write_backup(client, file, names, TerminalReporter())
+    backup = await write_backup(client, file, names, TerminalReporter(), plain_text=options.no_encryption)
     if fault := backup.fault(deletions=not options.all):
         raise BackupError(f"{fault}; everything else is in the backup", fault.failure)
 
