@@ -36,7 +36,7 @@ def test_subscription_finds_the_new_leader(cluster, backend):
         async with lc.connect(*cluster.addresses, options=OPTIONS) as client:
             await client.stream(STREAM)
             cluster.leader = "b"
-            async with client.subscribe(STREAM, start=7, stop=9) as messages:
+            async with client.subscribe(STREAM, 0, start=7, stop=9) as messages:
                 assert [m.offset async for m in messages] == [7, 8, 9]
             assert [server for server, _ in cluster.calls] == ["a", "b"]
 
