@@ -18,6 +18,8 @@ import pytest
 from calls import TIMEOUT, NatsClient, drain, subscribe, until
 from harness import Api, Nats, Server, freeze, run_command, start_command
 from lonely_leader import create_uncommitted
+from nats_connections import reload
+from operating import Operator
 from ports import free_port
 
 from liftbridge.broker.connections.port import bind_advice
@@ -216,11 +218,13 @@ def test_missing_nats_permission_is_reported(make, tmp_path):
         "permissions: {{ subscribe: {{ deny: [{}] }} }} }}] }}"
     )
     login = {"nats.user": "u", "nats.password": "s3cr3t"}
-    with Nats(tmp_path / "one", deny.format('"shop.secret"')) as nats:
+    with Nats(tmp_path / "one", deny.format('"other"')) as nats:
         server = make("one", {**on(nats), **login}, embedded=False).start()
         api = server.api()
         create(api, "secret")
         create(api, "orders")
+        reload(nats, deny.format('"shop.secret"'))
+        until(lambda: Operator(server).Status().troubled)
         for timeout in (None, 10):  # whether an ack is waited for or not
             request = api_pb2.PublishRequest(stream="secret")
             code, text = status_of(api.Publish, request, timeout=timeout)

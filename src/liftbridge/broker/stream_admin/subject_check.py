@@ -22,6 +22,7 @@ from liftbridge.broker.partitions.nats.plain_subjects import plain_route, privat
 from liftbridge.broker.partitions.replica.subscribing import unneeded_subjects
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
+from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -56,8 +57,10 @@ class SubjectCheck:
     async def check(self, before: StreamRecord | None, after: StreamRecord) -> None:
         """Raise MetadataError if NATS forbids a subject that `after` needs and `before` does not.
 
-        The subjects must have been validated.
+        Each of the stream's subjects must have been validated.
         """
+        # This also limits the number of subscriptions that are tried.
+        check_subjects(after.subjects, len(after.partitions), after.settings)
         namespace = self._controller.namespace
         known = {} if before is None else needed_subjects(namespace, before)
         subjects = [each for each in needed_subjects(namespace, after) if each not in known]
