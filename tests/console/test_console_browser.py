@@ -342,6 +342,7 @@ def test_the_warnings_of_a_new_stream_are_shown(tab):
         page.get_by_label("Name", exact=True).fill("warned")
         page.get_by_role("dialog").get_by_text("Settings", exact=True).click()
         page.get_by_label("Keep only the newest message of each key").select_option(index=1)
+        page.get_by_label("Keep messages for").fill("7d")
         page.get_by_role("dialog").get_by_role("button", name="Create").click()
         page.get_by_role("alert").get_by_text("stream edit warned --retention-max-age 0").wait_for()
         page.get_by_role("button", name="Continue").click()

@@ -16,7 +16,7 @@ def own_headers(message):
 def test_message_is_stored_each_time_despite_its_id(shared, console, stubs):
     name = create(stubs, partitions=2)
     kept = {"trace": b"\xff", "nats-ttl": b"1h"}
-    first = {"Nats-Msg-Id": b"7", "Liftbridge-Dead-Id": b"q", "Nats-Expected-Last-Sequence": b"0"}
+    first = {"Nats-Msg-Id": b"7", "Liftbridge-Dead-Id": b"q"}
     publish(stubs, name, b"\0\xfe", key=b"\x80", headers=kept | first, partition=1)
     assert publish(stubs, name, b"", headers=first, partition=1).duplicate
     given = {"name": name, "partition": 1, "offset": 0}

@@ -77,7 +77,7 @@ def test_drain_says_that_the_majority_needs_the_server(tmp_path):
 def test_drained_server_leads_again_after_the_drain(three):
     api = three.any_api()
     name = create(api, partitions=6, replicationFactor=3, minIsr=api_pb2.NullableInt32(value=2))
-    alone = create(api, partitions=3)
+    alone = create(api, partitions=3, replicationFactor=1)
     (kept,) = (n for n in range(3) if described(api, alone, n).leader == "s1")
     done = cli(three[0], "cluster", "drain", "s1", "--wait")
     assert done.out == (

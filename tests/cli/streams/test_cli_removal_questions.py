@@ -1,8 +1,10 @@
 """On a terminal, `stream edit` and `purge` say what they would remove, and do only what was confirmed."""
 
 import pytest
+import released
 from calls import TIMEOUT, create, publish_many, read_all
 from cli_support import cli, on_terminal
+from harness import Server
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 
 from liftbridge.client import sync
@@ -104,3 +106,16 @@ def test_edit_is_refused_if_it_has_outgrown_its_question(shared, stubs):
     status, shown = on_terminal(shared, *command, typed=b"y\n", when_asked=lambda: fill(stubs, name))
     assert (status, "would now remove more than was shown" in shown) == (1, True)
     assert "compact_enabled" not in own_settings(shared, name)
+
+
+@pytest.mark.long
+def test_edit_asks_without_a_count_if_the_server_is_too_old(tmp_path):
+    with Server(tmp_path, environment=released.environment(released.RELEASES["0.9.0"])) as server:
+        name = fill(server.api(), create(server.api()))
+        command = ("stream", "edit", name, "--compact-enabled")
+        status, shown = on_terminal(server, *command, typed=b"n\n")
+        assert (status, "too old to count" in shown) == (1, True)
+        assert "compact_enabled" not in own_settings(server, name)
+        assert on_terminal(server, *command, typed=b"y\n")[0] == 0
+        assert "Up to 10 messages" in on_terminal(server, "stream", "purge", name, "--all", typed=b"y\n")[1]
+        assert read_all(server.api(), name) == []

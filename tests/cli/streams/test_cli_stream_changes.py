@@ -34,7 +34,7 @@ def test_edit_prints_the_changed_settings(shared, stubs):
     assert document["settings"]["own"] == ["compact_enabled", "retention_max_age"]
     assert document["settings"]["retention_max_age"] == 7 * 86_400_000
     done = cli(shared, "stream", "edit", name, "--reset", "retention-max-age")
-    assert "retention-max-age 7d (as the server has it)" in done.out
+    assert "retention-max-age no limit (as the server has it)" in done.out
 
 
 def test_invalid_edit_is_rejected(shared, stubs):
@@ -49,7 +49,7 @@ def test_info_shows_settings_with_their_source(shared, stubs):
     cli(shared, "stream", "edit", name, "--retention-max-bytes", "10GiB")
     text = cli(shared, "stream", "info", name).out
     assert "\nretention-max-bytes\t10GiB\tstream\n" in text
-    assert "\nretention-max-age\t7d\tserver\n" in text
+    assert "\nretention-max-age\tno limit\tserver\n" in text
     (document,) = cli(shared, "stream", "info", name, "--json").documents
     assert document["settings"]["retention_max_bytes"] == 10 << 30
     filled_one, empty = document["partitions"]
