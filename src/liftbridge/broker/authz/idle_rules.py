@@ -75,10 +75,8 @@ def may_apply(
     # A placeholder can equal "admin" in one comparison and "ann" in the next, so try such names one by one.
     named = dict.fromkeys(filter(None, (*rule, *matcher.constants)))
     somebody_else = UnknownFieldPlaceholder(lambda name: bool(name) and name not in named)
-    return any(
-        matcher.might_apply((client, resource, action), rule) is not False
-        for client in (*named, somebody_else)
-    )
+    clients: list[str | UnknownFieldPlaceholder] = [*named, somebody_else]
+    return any(matcher.might_apply((client, resource, action), rule) is not False for client in clients)
 
 
 def _applies_to_any_action(matcher: CompiledPolicyMatcher, rule: tuple[str, ...], action: str) -> bool:
