@@ -7,14 +7,17 @@ from datetime import timedelta
 
 import pytest
 import released
+import trio
 from backup_support import values
-from calls import fresh, until
+from calls import fresh
 from cli_support import CONFIG, cli
 from erasure_support import KEY, files_with, secret
 from harness import Server
 from queue_support import GROUP, counted
 
+from liftbridge import client as lc
 from liftbridge.admin.errors import ExitStatus
+from liftbridge.cli.messages.execution.dead_letters import store_dead_letter
 from liftbridge.client import sync
 
 
@@ -64,14 +67,19 @@ def test_copy_is_encrypted(server, client, flags):
     assert not files_with_plain(server, value)
 
 
+async def store_as_exec_does(server, message):
+    async with lc.connect(server.address) as client:
+        await store_dead_letter(client, message, "shell", "bad", 1)
+
+
 def test_dead_letter_waits_for_a_stream_that_is_encrypted(server, client):
     name, value = encrypted_stream(client)
     client.create_stream(f"{name}.dead")
-    words = "subscribe", name, "--group", "shell", "--exec", "exit 65", "--dead-letters", "--count", "1"
-    assert "as plain text" in cli(server, *words, status=1).err
+    with pytest.raises(lc.RpcError, match="as plain text"):
+        trio.run(store_as_exec_does, server, client.latest(name))
     with client.queue(name, group=GROUP) as jobs:
         next(jobs).reject("bad")
-        until(lambda: "would store its dead letters as plain text" in server.output)
+        server.wait_log("would store its dead letters as plain text")
         client.delete_stream(f"{name}.dead")
     counted(client, name, dead_letters=1)
     assert not files_with_plain(server, value)

@@ -14,7 +14,8 @@ from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 _LATER = "mirrors follow when they reach this cluster, and a bucket after the next backup to it"
 _NOT_REACHED = (
     "not reached: backup files, exported tables, streams that were restored or copied before now, disk "
-    "snapshots, the files of former replicas on stopped servers, and what subscribers were sent"
+    "snapshots, old versions in a bucket, the files of former replicas on stopped servers, and what "
+    "subscribers were sent"
 )
 
 
