@@ -6,7 +6,7 @@ Invariant: a setting that this server cannot honor is refused, never ignored.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -65,6 +65,7 @@ def load(
     two_ports = separate_ports(given)
     config = _complete(_build(given), given, environ)
     config, memory_warnings = fit_budgets(config, given, memory_limit)
+    _check_durations(given)
     _check_combinations(config)
     check_security(config, settings)
     config = _with_keys(config, environ)
@@ -260,19 +261,19 @@ def _with_keys(config: ServerConfig, environ: Mapping[str, str]) -> ServerConfig
     return replace(config, keyring=keyring)
 
 
-def _ambiguous_durations(given: Mapping[str, RawConfigValue]) -> Iterator[str]:
-    """Yield a warning for each duration such as `1M`. It keeps its meaning of earlier releases."""
+def _check_durations(given: Mapping[str, RawConfigValue]) -> None:
+    """Refuse a duration such as `1M`. If a month of retention is meant, it would empty the streams."""
     for section in ("", *SECTIONS):
         for key, item in section_fields(section):
             value = given[key].value if key in given and item.metadata["kind"].name == "duration" else None
             if isinstance(value, str) and (doubt := ambiguity(value)):
-                yield f"{key}: {value} ({given[key].origin}) is read as minutes, but {doubt}"
+                raise ConfigError(f"{key}: {value} ({given[key].origin}) is not accepted, because {doubt}")
 
 
 def _warnings(
     config: ServerConfig, given: Mapping[str, RawConfigValue], environ: Mapping[str, str]
 ) -> list[str]:
-    warnings = list(_ambiguous_durations(given))
+    warnings = []
     listen = config.listen
     host = config.client_host
     if host is not None and listen is not None and "port" not in given and listen.port != config.port:
