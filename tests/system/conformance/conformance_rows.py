@@ -714,6 +714,9 @@ OPERATIONS = _area(
         "1.5",
         "A NATS client connects to the embedded NATS server, and a stream stores its message. "
         "`tests/system/clients/test_gufo_own_tests.py` also runs the test helper of gufo-liftbridge.",
+        "",
+        "The embedded NATS server listens on loopback until it is given an address, whereas the original's "
+        "listens on all interfaces.",
     ),
     (
         "Health service",
@@ -758,8 +761,9 @@ OPERATIONS = _area(
         "The server creates the directory named in `data.dir` and stores messages there. It finds them "
         "again after a restart.",
         "",
-        "This server does not start on a data directory of the original. Use `liftbridge import` to [import "
-        "its data](../migrating.md).",
+        "The default is in the user's data directory, whereas the original's is in `/tmp`. This server does "
+        "not start on a data directory of the original, or without data while the original's default "
+        "directory has some. Use `liftbridge import` to [import the data](../migrating.md).",
     ),
     (
         "Containers, packages, k8s manifests",
@@ -826,6 +830,28 @@ REFUSED = (
     (
         "With authorization enabled, a publish names an ack inbox that a stream records.",
         "A client could use the ack to write into that stream.",
+    ),
+    (
+        "A message has an expected offset other than 0 or -1, but its stream has no optimistic concurrency "
+        "control, or a gRPC message has a header whose name begins with `Nats-Expected-`.",
+        "The publisher would take the ack as proof that its condition held.",
+    ),
+    (
+        "NATS does not let the server subscribe to a subject of a new stream.",
+        "The stream would miss its messages, so `CreateStream` fails with `FAILED_PRECONDITION`.",
+    ),
+    (
+        "With authorization enabled, the policy has no rules for the RPCs of consumer groups, or none with "
+        "the action `RecordSubject`.",
+        "A client could move another team's positions, or record another stream's subject. `liftbridge "
+        "policy-rules` prints the rules that existing streams and groups need.",
+    ),
+    (
+        "A security setting would have no effect, as with a policy without `tls.client.authz.enabled`, or a "
+        "policy line that can never apply. Or a required one is missing: the CA of client certificates, or "
+        "the secret of a cluster with authorization.",
+        "The server would be open while its configuration looks closed, so it "
+        "[refuses to start](security.md#settings-that-are-refused).",
     ),
     (
         "A gRPC call uses a compression other than gzip or zstd.",
