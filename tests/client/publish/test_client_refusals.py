@@ -26,7 +26,7 @@ def shared(request, tmp_path_factory):
 
 @pytest.mark.parametrize(("count", "period"), [(5000, 100), (600, 2)])
 def test_neighbours_of_refused_messages_are_stored_in_order(shared, count, period):
-    name = create(shared.api())
+    name = create(shared.api(), retentionMaxAge={"value": 24 * 3600 * 1000})
     jobs = [BEYOND_RETENTION if n % period == 1 else b"job %d" % n for n in range(count)]
     with (
         Relay(shared.address) as relay,

@@ -79,7 +79,7 @@ def test_subscription_without_a_partition_reads_all_of_them(drivers, api, client
     subscription = drivers.start("subscribe", stream=stream, partition="all")
     subscription.wait(lambda: len(subscription.got()) == 3)
     client.set_readonly(stream, [0])
-    client.cluster.edit_stream(stream, partitions=3)
+    client.cluster.add_partitions(stream, 3)
     add(api, stream, "c0", partition=2)
     subscription.wait(lambda: "c0" in values(subscription))
     client.set_readonly(stream, [0], readonly=False)
