@@ -1,10 +1,10 @@
-"""`1M` could be a minute or a month: commands that delete data refuse it, and the server warns of it."""
+"""`1M` could be a minute or a month: commands that delete data refuse it, and so does the server."""
 
 import sys
 
 import pytest
 
-from liftbridge.broker.config import load
+from liftbridge.broker.config import ConfigError, load
 from liftbridge.cli.main import main
 from liftbridge.util.quantities import MINUTE, ambiguity, parse_duration
 
@@ -43,10 +43,7 @@ def test_command_that_deletes_refuses_before_it_connects(command, capsys, monkey
     assert "write 1m for minutes, or 30d for months" in capsys.readouterr().err
 
 
-def test_configuration_keeps_its_meaning_with_a_warning():
-    config = load(
-        None, {}, {"LIFTBRIDGE_STREAMS_RETENTION_MAX_AGE": "6M", "LIFTBRIDGE_CLUSTERING_ZONE": "1M"}
-    )
-    assert config.streams.retention_max_age == 6 * MINUTE
-    (warning,) = config.warnings
-    assert "streams.retention.max.age: 6M" in warning and "180d for months" in warning
+def test_configuration_refuses_it_in_a_duration():
+    with pytest.raises(ConfigError, match=r"streams\.retention\.max\.age: 6M .* 180d for months"):
+        load(None, {}, {"LIFTBRIDGE_STREAMS_RETENTION_MAX_AGE": "6M"})
+    assert load(None, {}, {"LIFTBRIDGE_CLUSTERING_ZONE": "1M"}).clustering.zone == "1M"
