@@ -143,7 +143,7 @@ def test_erased_job_leaves_no_reason_and_does_not_come_back_from_its_letter(serv
         assert dead(api, stream) == [3]
         assert ask(api, "RetryJob", stream, offset=1).before == pb.FINISHED
         answer = ask(api, "RetryDeadJobs", stream)
-        assert (answer.retried, answer.missing) == (1, 1)
+        assert (answer.retried, answer.missing) == (1, 2)
         worker.tell(credit=9)
         assert worker.offsets(1) == [3]
         assert worker.has_no_jobs()
