@@ -41,7 +41,7 @@ class Header(_message.Message):
     def __init__(self, created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Stream(_message.Message):
-    __slots__ = ("name", "definition", "readonly", "created", "in_effect", "has_all_state", "state_time", "inventory")
+    __slots__ = ("name", "definition", "readonly", "created", "in_effect", "has_all_state", "state_time", "inventory", "limits_are_chosen")
     NAME_FIELD_NUMBER: _ClassVar[int]
     DEFINITION_FIELD_NUMBER: _ClassVar[int]
     READONLY_FIELD_NUMBER: _ClassVar[int]
@@ -50,6 +50,7 @@ class Stream(_message.Message):
     HAS_ALL_STATE_FIELD_NUMBER: _ClassVar[int]
     STATE_TIME_FIELD_NUMBER: _ClassVar[int]
     INVENTORY_FIELD_NUMBER: _ClassVar[int]
+    LIMITS_ARE_CHOSEN_FIELD_NUMBER: _ClassVar[int]
     name: str
     definition: bytes
     readonly: _containers.RepeatedScalarFieldContainer[int]
@@ -58,7 +59,8 @@ class Stream(_message.Message):
     has_all_state: bool
     state_time: int
     inventory: bytes
-    def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., created: _Optional[int] = ..., in_effect: _Optional[bytes] = ..., has_all_state: bool = ..., state_time: _Optional[int] = ..., inventory: _Optional[bytes] = ...) -> None: ...
+    limits_are_chosen: bool
+    def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., created: _Optional[int] = ..., in_effect: _Optional[bytes] = ..., has_all_state: bool = ..., state_time: _Optional[int] = ..., inventory: _Optional[bytes] = ..., limits_are_chosen: bool = ...) -> None: ...
 
 class State(_message.Message):
     __slots__ = ("partition", "name", "cursor", "queue", "erasures", "ordered_queue", "erasure_history")

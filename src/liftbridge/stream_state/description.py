@@ -54,6 +54,7 @@ def describe(stream: StreamRecord, in_effect: StreamSettings) -> backup_pb2.Stre
         in_effect=request_of_settings(in_effect).SerializeToString(deterministic=True),
         created=stream.creation_ns,
         has_all_state=True,
+        limits_are_chosen=True,
     )
     if stream.mirror is None:
         description.readonly.extend(each.id for each in stream.partitions if each.readonly)
@@ -86,8 +87,8 @@ def drop_former_age_limit(description: backup_pb2.Stream) -> None:
     Nobody has asked for that limit, and it would delete the messages of an older backup after its restore.
     """
     in_effect = api_pb2.CreateStreamRequest.FromString(description.in_effect)
-    is_own = definition_of(description).HasField("retentionMaxAge")
-    if not is_own and in_effect.retentionMaxAge.value == FORMER_MAX_AGE // MILLISECOND:
+    is_chosen = description.limits_are_chosen or definition_of(description).HasField("retentionMaxAge")
+    if not is_chosen and in_effect.retentionMaxAge.value == FORMER_MAX_AGE // MILLISECOND:
         in_effect.retentionMaxAge.value = 0
         description.in_effect = in_effect.SerializeToString(deterministic=True)
 
