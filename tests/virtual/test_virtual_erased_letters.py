@@ -11,7 +11,8 @@ from virtual_cluster.workers import wait_figures, worker_at
 DEAD = f"{STREAM}.dead"
 SECRET = b"ann@example.org"
 SERVERS = "s1", "s2", "s3"
-EITHER = pytest.mark.parametrize("erased", [{"offsets": [1]}, {"key": b"ann"}], ids=["offset", "key"])
+REQUESTS = {"offset": {"offsets": [1]}, "key": {"key": b"ann"}}
+EITHER = pytest.mark.parametrize("erased", REQUESTS)
 
 
 async def form_with_jobs(cluster, **settings):
@@ -44,7 +45,7 @@ def holders(cluster):
 async def test_call_erases_the_dead_letter_and_no_other(cluster, erased):
     await form_with_jobs(cluster)
     await reject(1)
-    done = await rpc("s1", "DeleteMessages", stream=STREAM, **erased)
+    done = await rpc("s1", "DeleteMessages", stream=STREAM, **REQUESTS[erased])
     assert (list(done.pending), list(done.dead_letters.offsets)) == ([], [1])
     assert (holders(cluster), await all_values("s3", DEAD)) == ([], [b"other"])
 
@@ -59,7 +60,7 @@ async def test_letter_that_is_on_its_way_during_the_erasure_is_not_kept(cluster,
         cluster.network.delay("s2", ["s3"], delay)
         await worker.send(reject=[{"offset": 1}])
         await trio.sleep(delay / 3)  # the queue has read the job, and sent its letter
-        await rpc("s1", "DeleteMessages", stream=STREAM, **erased)
+        await rpc("s1", "DeleteMessages", stream=STREAM, **REQUESTS[erased])
         await trio.sleep(5)
     assert (holders(cluster), await all_values("s3", DEAD)) == ([], [b"other"])
 
@@ -71,11 +72,14 @@ async def test_erasure_is_pending_until_a_repeated_call_has_reached_the_letters(
     await reject(1)
     cluster.network.cut("s1", "s3")
     cluster.pause("s3")
-    done = await rpc("s1", "DeleteMessages", stream=STREAM, **erased)
+    done = await rpc("s1", "DeleteMessages", stream=STREAM, **REQUESTS[erased])
     assert "s3" in [each.broker for each in done.pending] and "s3" not in done.erased_on
     cluster.network.heal()
     cluster.resume("s3")
-    await poll(lambda: rpc("s1", "DeleteMessages", stream=STREAM, **erased), lambda found: not found.pending)
+    await poll(
+        lambda: rpc("s1", "DeleteMessages", stream=STREAM, **REQUESTS[erased]),
+        lambda found: not found.pending,
+    )
     assert holders(cluster) == []
 
 
@@ -91,7 +95,7 @@ async def test_replica_that_has_only_the_letter_keeps_every_call_pending(cluster
     await choose_leader(cluster, "s1", DEAD)
     await stop(cluster, "s3")
     for _ in range(2):
-        done = await rpc("s1", "DeleteMessages", stream=STREAM, **erased)
+        done = await rpc("s1", "DeleteMessages", stream=STREAM, **REQUESTS[erased])
         assert [(each.broker, each.needs_repeat) for each in done.pending] == [("s3", False)]
     await start(cluster, "s3")
     await poll(lambda: not holders(cluster))
