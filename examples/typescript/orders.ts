@@ -64,7 +64,8 @@ async function bill({ partition, records }: Batch) {
   for (const order of records) await record("billed", partition, order);
 }
 
-await client.ensureStream(stream, { partitions: 3 });
+const settings = { partitions: 3 };
+await client.ensureStream(stream, settings);
 await client.ensureStream(history, { ...settings, keyed: { value: true } });
 await Promise.all([
   publish(),

@@ -367,10 +367,11 @@ def older(server):
         def service(self, details):
             def forward(raw, context):
                 try:
-                    return channel.unary_unary(details.method)(without_keyed(details.method, raw), TIMEOUT)
+                    answer = channel.unary_unary(details.method)(without_keyed(details.method, raw), TIMEOUT)
                 except grpc.RpcError as error:
                     context.set_trailing_metadata(error.trailing_metadata())
                     context.abort(error.code(), error.details())
+                return b"" if details.method.endswith("/CreateStream") else answer  # without `replicated`
 
             return grpc.unary_unary_rpc_method_handler(forward)
 
