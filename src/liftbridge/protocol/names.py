@@ -57,3 +57,11 @@ MESSAGE_ID_HEADER = "Nats-Msg-Id"
 EXPIRED_HEADER = "Liftbridge-Expired"
 # The headers that the server adds to each delivered message. They repeat the fields of the same names.
 ADDED_HEADERS = ("subject", "reply")
+
+
+def is_condition_header(name: str) -> bool:
+    """Return whether a header is a condition of a JetStream publisher.
+
+    A condition is about one publish to one stream, so whoever publishes a stored message again leaves it out.
+    """
+    return name.startswith("Nats-Expected-")

@@ -39,7 +39,7 @@ from liftbridge.log.inspect import InspectionFinding, LogInspector
 from liftbridge.log.layout import HAS_LINK
 from liftbridge.proto import api_pb2
 from liftbridge.proto.backup_pb2 import Block, Gap, State, Stream
-from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER, is_condition_header
 from liftbridge.stream_state.description import definition_of, describe, subjects_of
 from liftbridge.stream_state.messages import stored_form
 from liftbridge.stream_state.state import export_stream, read_page, state_blocks
@@ -242,7 +242,7 @@ def _outgoing(message: api_pb2.Message, partition: int) -> lc.Outgoing:
     headers = {
         name: value
         for name, value in message.headers.items()
-        if name != MESSAGE_ID_HEADER and not name.startswith("Nats-Expected-")
+        if name != MESSAGE_ID_HEADER and not is_condition_header(name)
     }
     return lc.Outgoing(message.value, message.key, headers, partition)
 

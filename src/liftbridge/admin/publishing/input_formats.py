@@ -26,6 +26,7 @@ from liftbridge.admin.publishing.csv_input import CsvReader
 from liftbridge.admin.publishing.json_input import JsonObject, JsonReader
 from liftbridge.admin.publishing.text_input import Utf8Transcoder, not_utf8
 from liftbridge.admin.values import raw_bytes
+from liftbridge.protocol.names import is_condition_header
 
 if TYPE_CHECKING:
     from liftbridge.client import Outgoing
@@ -271,8 +272,7 @@ def _message_of(document: Any, defaults: MessageDefaults) -> Outgoing:
     headers = document.get("headers", {})
     if not isinstance(headers, dict):
         raise ValueError("headers must be an object")  # noqa: TRY004
-    # The conditions of a JetStream publisher were about the stream that the message was read from.
-    kept = (name for name in headers if not name.startswith("Nats-Expected-"))
+    kept = (name for name in headers if not is_condition_header(name))
     found = {name: _header(name, headers[name]) for name in kept}
     value = _bytes(document, "value")
     key = _bytes(document, "key")

@@ -20,13 +20,18 @@ from typing import TYPE_CHECKING, NamedTuple
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.values import MAX_OFFSET
-from liftbridge.protocol.names import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER
+from liftbridge.protocol.names import (
+    ADDED_HEADERS,
+    DEAD_LETTER_HEADER,
+    DEAD_LETTER_SUFFIX,
+    MESSAGE_ID_HEADER,
+    is_condition_header,
+)
 
 if TYPE_CHECKING:
     from liftbridge.client import Ack, Message, StreamInfo
 
 _TTL_HEADER = "nats-ttl"  # servers match this header name case-insensitively
-_DROPPED_HEADER_PREFIXES = ("Nats-Expected-", DEAD_LETTER_HEADER)
 
 
 class DeadJobRef(NamedTuple):
@@ -71,7 +76,8 @@ async def prepare(
         name
         for name in own
         if name == MESSAGE_ID_HEADER
-        or name.startswith(_DROPPED_HEADER_PREFIXES)
+        or is_condition_header(name)
+        or name.startswith(DEAD_LETTER_HEADER)
         or (no_ttl and name.lower() == _TTL_HEADER)
     )
     return RepublishPlan(
