@@ -14,7 +14,7 @@
     <dependency>
       <groupId>liftbridge</groupId>
       <artifactId>liftbridge-client</artifactId>
-      <version>0.9.0</version>
+      <version>0.10.0</version>
     </dependency>
   </dependencies>
 

@@ -2,7 +2,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>liftbridge</groupId>
   <artifactId>liftbridge-client</artifactId>
-  <version>0.9.0</version>
+  <version>0.10.0</version>
 
   <properties>
     <maven.compiler.release>17</maven.compiler.release>

@@ -1,3 +1,3 @@
 """Durable, replicated log streams for NATS: a Liftbridge-compatible server."""
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
