@@ -17,6 +17,7 @@ from original_files import SECOND, Encryption, Message, creation, stream, write_
 
 from liftbridge.broker.config import load
 from liftbridge.broker.datadir.manifest import load_manifest
+from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.importing.importer import DataDirectoryImporter, ImportReporter
 from liftbridge.proto import api_pb2, internal_pb2
 from liftbridge.proto import original_pb2 as original
@@ -139,6 +140,24 @@ def test_imported_server_has_all_data(tmp_path):
         # Events go on behind those of the original.
         event = api_pb2.ActivityStreamEvent.FromString(read(api, "__activity", 1)[0].value)
         assert event.id > 506
+
+
+@pytest.mark.parametrize(
+    ("configured", "limited"), [("", {"young"}), ("streams.retention.max.age: 90d", set())]
+)
+def test_default_age_limit_becomes_a_setting_unless_it_would_delete_messages(tmp_path, configured, limited):
+    old, new, config = tmp_path / "old", tmp_path / "new", tmp_path / "original.yaml"
+    streams = [stream("young"), stream("archive"), stream("own", retention_max_age_ms=-1)]
+    write_directory(old, list(map(creation, streams)))
+    write_segment(old / "streams/archive/0", 0, [Message(b"from 2023")])
+    for name in "young", "own":
+        write_segment(old / "streams" / name / "0", 0, [])
+    config.write_text(configured)
+    bring(old, to=new, options=("--config", str(config)))
+    found = read_stored_state(new)[1].streams.values()
+    assert {
+        each.name for each in found if each.settings.retention_max_age_ms == 7 * 24 * 3600 * 1000
+    } == limited
 
 
 def interrupt(old: Path, new: Path) -> None:

@@ -3,11 +3,13 @@
 from datetime import timedelta
 
 import trio
-from virtual_cluster.calls import all_values, create, poll_for, rpc, send
+from virtual_cluster.calls import all_values, create, poll_for, refused, rpc, send
 from virtual_cluster.moments import create_unfinished_upgrade
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet, start, stop
 from virtual_cluster.steps import wait_healthy
+
+from liftbridge.client import StatusCode
 
 DAY = 24 * 3600
 WEEK_MS = 7 * DAY * 1000
@@ -68,6 +70,8 @@ async def test_upgrade_keeps_the_former_default_except_for_jobs_and_dead_letters
         "__cursors": (0, True),
     }
     await poll_for(expected, limits)
+    with refused(StatusCode.INVALID_ARGUMENT, "--retention-max-age 0s"):
+        await rpc("s1", "EditStream", stream="events", settings={"keyed": True})
     await rpc("s1", "EditStream", stream="events", reset=["retention_max_age"])
     await trio.sleep(10)
     await rpc("s1", "FinishUpgrade")

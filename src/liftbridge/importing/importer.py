@@ -14,6 +14,7 @@ messages as the original.
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -45,6 +46,8 @@ from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.log.files import log_directory
 from liftbridge.log.manifest import MANIFEST_FILE, Manifest, ManifestEntry
 from liftbridge.proto import original_pb2 as original
+from liftbridge.protocol.names import RESERVED_NAMES
+from liftbridge.protocol.stream_settings import FORMER_OLDEST_AGE
 
 
 @dataclass(frozen=True)
@@ -123,7 +126,8 @@ class DataDirectoryImporter:
             opened.callback(data.close)
             unfinished = ImportProgress.open(self._target, _origin(newest.last, copies))
             own = OldAndNewServerIds(data.server_id, before)
-            state = new_state(streams, newest.last[1], own, unfinished.cluster_id, self._config)
+            limited = self._with_default_age_limit(streams, copies)
+            state = new_state(streams, newest.last[1], own, unfinished.cluster_id, self._config, limited)
             (self._target / "streams").mkdir(mode=0o700, exist_ok=True)
             jobs = [
                 self._job(state.streams[name], partition, sources)
@@ -137,6 +141,28 @@ class DataDirectoryImporter:
             write_metadata(data, state, unfinished.cluster_id, unfinished.node_id)
             unfinished.end()
             return imported
+
+    def _with_default_age_limit(
+        self, streams: GoServerStreamCatalog, copies: dict[tuple[str, int], tuple[GoServerSegmentFile, ...]]
+    ) -> set[str]:
+        """Return the streams that had the original's default age limit, and report them."""
+        if self._config.streams.retention_max_age is not None:
+            return set()
+        limit = time.time_ns() - FORMER_OLDEST_AGE
+        older = {name for (name, _), segments in copies.items() if 0 < _first_timestamp(segments) < limit}
+        limited = {
+            name
+            for name, stream in streams.by_name.items()
+            if name not in RESERVED_NAMES
+            and name not in older
+            and not stream.settings.HasField("retention_max_age_ms")
+        }
+        if limited:
+            self._report.note(
+                f"these streams keep the original's default age limit of 7 days: "
+                f"{_shown(sorted(limited))}. If its configuration set another, import again with --config"
+            )
+        return limited
 
     def _write_manifest(self, jobs: Sequence[_PartitionCopyJob]) -> None:
         """Record where the logs start, or the server would look for earlier messages on other replicas."""
@@ -298,6 +324,15 @@ class DataDirectoryImporter:
 def _shown(names: Sequence[str]) -> str:
     """Join the first ten of a list of names for a message."""
     return ", ".join(names[:10]) + (", ..." if len(names) > 10 else "")
+
+
+def _first_timestamp(segments: Sequence[GoServerSegmentFile]) -> int:
+    """Return the timestamp of the first message, or 0 if there is none."""
+    for segment in segments:
+        with segment.path.open("rb") as file:
+            if len(frame := file.read(FRAME_BYTES)) == FRAME_BYTES:
+                return int.from_bytes(frame[8:16], "big", signed=True)
+    return 0
 
 
 def _first_value(segments: Sequence[GoServerSegmentFile]) -> bytes:

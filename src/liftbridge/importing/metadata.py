@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import time
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from liftbridge.broker.config import ServerConfig
@@ -59,13 +60,15 @@ def new_state(
     own: OldAndNewServerIds,
     cluster_id: uuid.UUID,
     config: ServerConfig,
+    limited: Container[str],
 ) -> ClusterState:
     """Build the metadata state of the new cluster, in which `own` leads all partitions.
 
-    `last_index` is the Raft index of the original's last operation. Raises DataImportError.
+    `last_index` is the Raft index of the original's last operation. The streams in `limited` keep the
+    original's default age limit. Raises DataImportError.
     """
     state = ClusterState()
-    operations = enumerate(_operations(streams, own, cluster_id, config), last_index + 1)
+    operations = enumerate(_operations(streams, own, cluster_id, config, limited), last_index + 1)
     try:
         for index, operation in operations:
             state.apply(index, operation)
@@ -75,7 +78,11 @@ def new_state(
 
 
 def _operations(
-    streams: GoServerStreamCatalog, own: OldAndNewServerIds, cluster_id: uuid.UUID, config: ServerConfig
+    streams: GoServerStreamCatalog,
+    own: OldAndNewServerIds,
+    cluster_id: uuid.UUID,
+    config: ServerConfig,
+    limited: Container[str],
 ) -> Iterator[Operation]:
     replicas = {
         each for stream in streams.by_name.values() for part in stream.partitions for each in part.replicas
@@ -88,7 +95,9 @@ def _operations(
     yield FinishUpgradeOperation(FeatureLevel.CURRENT)
     now = time.time_ns()
     for stream in streams.by_name.values():
-        settings = INTERNAL_STREAM_SETTINGS.get(stream.name) or _settings(stream.settings, config)
+        settings = INTERNAL_STREAM_SETTINGS.get(stream.name) or _settings(stream.settings)
+        if stream.name in limited:
+            settings = replace(settings, retention_max_age_ms=FORMER_MAX_AGE // MILLISECOND)
         stream_id = uuid.uuid5(cluster_id, f"stream {stream.name}")
         yield CreateStreamOperation(
             name=stream.name,
@@ -131,15 +140,10 @@ def is_usable(server_id: str) -> bool:
     return True
 
 
-def _settings(settings: original.OriginalSettings, config: ServerConfig) -> StreamSettings:
-    """Convert the settings that a stream had set explicitly. Negative values (no limit) become 0.
-
-    A stream that had the original's default age limit keeps it as a setting of its own.
-    """
+def _settings(settings: original.OriginalSettings) -> StreamSettings:
+    """Convert the settings that a stream had set explicitly. Negative values (no limit) become 0."""
     values: dict[str, Any] = {
         field.name: bool(number.value) if field.name in _FLAGS else max(0, number.value)
         for field, number in settings.ListFields()
     }
-    if config.streams.retention_max_age is None:
-        values.setdefault("retention_max_age_ms", FORMER_MAX_AGE // MILLISECOND)
     return StreamSettings(**values)

@@ -25,6 +25,9 @@ REPLICATED = "replicated"
 
 # The age limit that the original Liftbridge and releases up to 0.9.0 give a stream that sets none.
 FORMER_MAX_AGE = 168 * HOUR
+# A segment took messages for seven days, and was removed seven days after its last one. A stream with an
+# older message than this has therefore had a longer limit from its configuration.
+FORMER_OLDEST_AGE = 2 * FORMER_MAX_AGE + HOUR
 
 
 class StreamSettingSpec(NamedTuple):

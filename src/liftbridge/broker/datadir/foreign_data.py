@@ -31,8 +31,8 @@ def refuse_foreign_data(path: Path) -> None:
     if file := original_file(path):
         raise DataDirectoryError(
             f"{path} has data of the original Liftbridge server, such as {file}. Copy it to a directory of "
-            f"this server with `liftbridge import {path} --data-dir NEW`, and start with --data-dir NEW "
-            "(docs/migrating.md)"
+            f"this server with `liftbridge import {path} --data-dir NEW` and the original's --config, and "
+            "start with --data-dir NEW (docs/migrating.md)"
         )
 
 

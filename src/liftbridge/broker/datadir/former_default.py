@@ -26,7 +26,7 @@ def refuse_empty_start(default: Path, former: Path) -> None:
     # The temporary folder is shared, and a directory that this user cannot read is somebody else's.
     with suppress(PermissionError):
         if not (former / METADATA_DIRECTORY).is_dir() and original_file(former):
-            step = f"copy it with `liftbridge import {old} --data-dir {new}` (docs/migrating.md)"
+            step = f"copy it with `liftbridge import {old} --data-dir {new}` and the original's --config"
         elif _has_data(former):
             step = f"move it with `mkdir -p {new} && mv {old}/* {new}`"
         else:

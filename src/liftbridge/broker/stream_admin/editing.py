@@ -21,6 +21,7 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.dead_letters import extend_retention, follow_durability
 from liftbridge.broker.requests import TEXT, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_admin.former_age_limit import check_keying
 from liftbridge.broker.stream_admin.subject_check import SubjectCheck
 from liftbridge.broker.stream_info.settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.broker.stream_info.warnings import (
@@ -88,6 +89,7 @@ class StreamEditor:
             stream = state.stream(request.stream)
             check_edit_stream(stream, settings, reset, added, removed)
             durability.check_edit(stream, settings)
+            check_keying(stream, settings, reset)
             after = edited(stream.settings, settings, reset)
             check_more_subjects(added, after, self._controller.namespace)
             guarantees = self._controller.guarantees_of(after)

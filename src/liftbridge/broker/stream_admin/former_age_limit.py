@@ -5,8 +5,9 @@ Now it has none. While the upgrade is open, the controller therefore gives each 
 own, with an ordinary edit that 0.9.0 understands too. Streams that this release creates meanwhile store their
 setting at once (`StreamCatalog.stored_defaults`), so they are never mistaken for older ones.
 
-Invariant: a stream gets the limit only if it is known to hold neither jobs nor dead letters, and no message
-that the limit would have removed. Such a message shows that the configuration used to set a longer limit.
+Invariant: a stream gets the limit only if it is known to hold neither jobs nor dead letters, and if no
+running partition has a message that the limit would have removed. Such a message shows that the configuration
+used to set a longer limit. Paused partitions are not resumed to look for one.
 
 Tests: tests/virtual/test_virtual_age_limit.py, tests/system/clustering/test_upgrade_defaults.py.
 """
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Collection
 from contextlib import suppress
 
 import trio
@@ -31,16 +33,14 @@ from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.feature_levels import FeatureLevel
-from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import CURSORS_STREAM, DEAD_LETTER_SUFFIX, RESERVED_NAMES
 from liftbridge.protocol.reasons import Reason
-from liftbridge.protocol.stream_settings import FORMER_MAX_AGE
-from liftbridge.util.quantities import HOUR, MILLISECOND
+from liftbridge.protocol.stream_settings import FORMER_MAX_AGE, FORMER_OLDEST_AGE
+from liftbridge.util.quantities import MILLISECOND
 
 POLL_INTERVAL = 2.0
 _FORMER_MS = FORMER_MAX_AGE // MILLISECOND
-# A segment took messages for seven days, and was removed seven days after its last one.
-_OLDEST_SURVIVOR = 2 * FORMER_MAX_AGE + HOUR
 
 logger = logging.getLogger("liftbridge")
 
@@ -89,12 +89,14 @@ class FormerAgeLimit:
                 oldest.get((stream.name, each.id), UNKNOWN) for each in stream.partitions if not each.paused
             ]
             holds_work = stream.name in with_jobs or stream.name.endswith(DEAD_LETTER_SUFFIX)
-            # `subscribe --exec` copied the default into the dead-letter streams that it created.
+            dead = dead_letters_of(streams, stream.name)
             if (
-                dead := dead_letters_of(streams, stream.name)
-            ) and dead.settings.retention_max_age_ms == _FORMER_MS:
-                await self._set(dead, 0)
-            if holds_work or any(0 < each < time.time_ns() - _OLDEST_SURVIVOR for each in times):
+                dead
+                and dead.subject.startswith("_exec.")
+                and dead.settings.retention_max_age_ms == _FORMER_MS
+            ):
+                await self._set(dead, 0)  # `subscribe --exec` has copied the default into it
+            if holds_work or any(0 < each < time.time_ns() - FORMER_OLDEST_AGE for each in times):
                 await self._set(stream, 0)
             elif UNKNOWN not in times:
                 await self._set(stream, _FORMER_MS)
@@ -127,3 +129,17 @@ def _had_default(stream: StreamRecord) -> bool:
     """Whether a stream takes its age limit from the server. A mirror takes it from its source."""
     is_ordinary = stream.name not in RESERVED_NAMES and stream.mirror is None and not is_unfinished(stream)
     return is_ordinary and stream.settings.retention_max_age_ms is None and not stream.settings.is_keyed
+
+
+def check_keying(stream: StreamRecord, changes: StreamSettings, reset: Collection[str]) -> None:
+    """Refuse to make a stream keyed while it may have the former default, unless the edit decides on that.
+
+    A keyed stream never had the default, so whoever makes this edit does not expect its keys to expire.
+    """
+    is_decided = changes.retention_max_age_ms is not None or "retention_max_age_ms" in reset
+    becomes_keyed = changes.keyed and not stream.settings.is_keyed
+    if becomes_keyed and stream.settings.retention_max_age_ms == _FORMER_MS and not is_decided:
+        raise invalid(
+            f"stream {stream.name!r} keeps messages for 7 days, so its keys would lose their history; also "
+            "give `--retention-max-age 0s` to keep all messages, or `7d` to keep the limit"
+        )
