@@ -6,7 +6,7 @@ import pytest
 
 from liftbridge.broker.config import ConfigError, load
 from liftbridge.cli.main import main
-from liftbridge.util.quantities import MINUTE, ambiguity, parse_duration
+from liftbridge.util.quantities import ambiguity, parse_duration
 
 
 @pytest.mark.parametrize("text", ["1M", "+6M", "1.5M", ".5M", "1M15d", "1M2W"])

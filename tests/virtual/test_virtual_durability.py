@@ -70,6 +70,8 @@ async def test_new_streams_are_replicated_unless_they_ask_for_less(cluster):
     assert await copies("s1", "scratch") == STANDARD
     assert await copies("s1", "pair") == (2, 1, "replicated")
     assert await risks("s1") == {"one_replica": {"single"}}
+    await edit("s1", "single", durability="replicated")
+    await poll_for(REPLICATED, lambda: copies("s1", "single"))
 
 
 @scenario
@@ -174,9 +176,13 @@ async def test_single_copy_is_not_acked(cluster):
 @scenario
 async def test_stream_that_is_created_during_a_restart_gets_its_third_replica_later(cluster):
     await form_quiet(cluster)
+    await create("s1", "before")
     await stop(cluster, "s3")
     await wait_state("s1", "s3", "FENCED")
     await create("s1")
+    assert await copies("s1") == (2, 2, "replicated")
+    with refused(StatusCode.FAILED_PRECONDITION, "need 3 servers"):
+        await rpc("s1", "AddPartitions", stream="before", partitions=2)
     await send_all("s1", [b"a", b"b"])
     await start(cluster, "s3")
     await wait_isr(cluster)

@@ -32,7 +32,7 @@ from liftbridge.client._queues.methods import check_numbers
 class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
     """A taskiq broker that keeps tasks in a stream.
 
-    If the stream does not exist, it is created with one partition and one replica.
+    If the stream does not exist, it is created with one partition and the default settings.
 
     Args:
         *addresses: Server addresses, as in `connect`.

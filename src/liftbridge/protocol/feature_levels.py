@@ -86,7 +86,7 @@ class FeatureLevel(IntEnum):
 
     # The level of this version.
     CURRENT = 11
-    # The lowest level at which this version serves, which is that of the release before the previous one.
+    # The lowest level at which this version serves.
     MINIMUM = 8
 
     def __str__(self) -> str:

@@ -336,7 +336,7 @@ def test_empty_file_gives_defaults(load_text: Load, text: str) -> None:
 def test_defaults_have_documented_values() -> None:
     config = load(None, {}, {})
     assert config.data_dir.parts[-3:] == ("share", "liftbridge", "liftbridge-default")
-    assert config.streams.retention_max_age == config.streams.segment_max_age == 168 * HOUR
+    assert (config.streams.retention_max_age, config.streams.segment_max_age) == (None, 168 * HOUR)
     assert (config.streams.sync_policy, config.streams.sync_interval) == ("always", 50 * 10**6)
     assert config.streams.sync_bytes == 8_388_608
     assert config.nats.servers == ("nats://127.0.0.1:4222",)

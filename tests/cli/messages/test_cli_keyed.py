@@ -99,7 +99,9 @@ def test_publish_and_subscribe_find_the_partitions_of_keys(shared, name, tmp_pat
 @pytest.mark.direct_only
 def test_compaction_with_retention_is_a_warning(shared):
     assert not cli(shared, "stream", "create", fresh(), "--compact-enabled").err
-    created = cli(shared, "stream", "create", name := fresh(), "--compact-enabled", "--retention-max-age", "7d")
+    created = cli(
+        shared, "stream", "create", name := fresh(), "--compact-enabled", "--retention-max-age", "7d"
+    )
     assert "retention still deletes the only value of a key 7d after" in created.err
     assert not cli(shared, *advised(created.err, "stream edit")).err
     assert (

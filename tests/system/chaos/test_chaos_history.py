@@ -22,7 +22,7 @@ def log(*values):
 
 
 def history():
-    """a is acked by all and read, b by its leader, c was sent last and its ack is lost."""
+    """a and b are acked and read, and c was sent last and its ack is lost."""
     made = History()
     made.sends(b"a")
     made.acks(b"a", 0)
@@ -50,7 +50,7 @@ def test_valid_history_has_no_findings():
         (log(b"a", b"c"), "was read at 1, where Held(value=b'c'"),
         (log(b"a", b"b", b"x"), "b'x' was never sent"),
         (log(b"a", b"b", b"c", b"c"), "b'c' was sent once, and is there 2 times"),
-        (log(b"c", b"b", b"a"), "b'c' is at 0, and was sent after 0 was acked"),
+        (log(b"c", b"b", b"a"), "b'c' is at 0, and was sent after 1 was acked"),
         ({0: log(b"a")[0], 2: log(*VALUES)[2]}, "offsets are missing"),
     ],
 )
@@ -109,7 +109,7 @@ def test_refused_message_that_is_stored_is_found():
 def test_latest_that_misses_an_earlier_ack_is_found():
     made = history()
     made.answers_latest(made.latest_floor, None, "s1")
-    assert check(made, log(*VALUES)) == ["latest went back from offset 0 to -1 (s1)"]
+    assert check(made, log(*VALUES)) == ["latest went back from offset 1 to -1 (s1)"]
 
 
 def test_latest_may_go_back_only_between_overlapping_calls():

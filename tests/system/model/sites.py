@@ -28,7 +28,7 @@ TIMEOUT = 45.0
 
 DEFAULTS = {
     "east": {
-        "retention_max_age": timedelta(days=7),
+        "retention_max_age": timedelta(0),
         "retention_max_bytes": 0,
         "dedup_window": timedelta(hours=1),
         "compression": "none",

@@ -19,14 +19,14 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol import token_file
 
 ACTIONS = "CreateStream", "RecordSubject", "FetchMetadata", "FetchPartitionMetadata", "Publish", "Subscribe"
-CURSOR_ACTIONS = "FetchCursor", "SetCursor"
+GROUP_ACTIONS = "FetchCursor", "SetCursor", "JoinConsumerGroup", "FetchConsumerGroupAssignments"
 
 
 @pytest.fixture(name="files", scope="module")
 def _files(tmp_path_factory):
     files = Files(tmp_path_factory.mktemp("secured"))
     files.put("model.conf", MODEL.replace("r.obj == p.obj", "keyMatch(r.obj, p.obj)"))
-    files.write_policy(*(f"p, joe, *, {action}" for action in ACTIONS + CURSOR_ACTIONS))
+    files.write_policy(*(f"p, joe, *, {action}" for action in ACTIONS + GROUP_ACTIONS))
     for name in ("first", "second"):
         files.put(f"{name}.token", files.add_token("joe"))
     return files

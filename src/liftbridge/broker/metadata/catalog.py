@@ -201,23 +201,25 @@ class StreamCatalog:
         """
         if name not in RESERVED_NAMES:
             settings = self._with_defaults(state, name, subject, settings)
-        wanted = durability.named_factor(replication_factor, settings.durability)
-        if not wanted and not state.in_effect(FeatureLevel.SAFE_DEFAULTS):
-            settings = replace(settings, durability=settings.durability or REPLICATED)
-        if grows or not wanted:
-            wanted = wanted or durability.REPLICAS
+        named = durability.named_factor(replication_factor, settings.durability)
+        wanted = named or durability.REPLICAS
+        if grows or not named:
             replication_factor = min(wanted, max(1, len(self.serving_brokers)))
-        if not state.in_effect(FeatureLevel.SAFE_DEFAULTS):
-            wanted = 0
+        is_short = replication_factor < wanted
+        can_store_wanted = state.in_effect(FeatureLevel.SAFE_DEFAULTS)
+        if not can_store_wanted and (not named or (is_short and wanted >= durability.REPLICAS)):
+            settings = replace(settings, durability=settings.durability or REPLICATED)
+        members = sum(broker.state is not BrokerState.REMOVED for broker in state.brokers.values())
         guarantees = durability.guarantees_for(
             settings, self._config.guarantees_of(settings), state.feature_level
         )
+        if is_short:
+            guarantees = durability.while_servers_are_away(settings, guarantees, min(wanted, members))
         if not state.in_effect(FeatureLevel.DURABILITY):
             # Older servers would drop the setting, but they keep the replicas and the minimum ISR.
             settings = replace(settings, durability=None)
         # Programs repeat the creation at every start, and must get the same answer while a broker is down or
         # drained. As in the original API, only an impossible replication factor is reported before the name.
-        members = sum(broker.state is not BrokerState.REMOVED for broker in state.brokers.values())
         if -1 <= replication_factor <= members:
             state.check_name_is_free(name)
         return CreateStreamOperation(
@@ -230,7 +232,7 @@ class StreamCatalog:
             partitions=self.place_partitions(state, partitions, replication_factor),
             guarantees=guarantees,
             more_subjects=tuple(more_subjects),
-            wanted_replicas=wanted if wanted > replication_factor else 0,
+            wanted_replicas=wanted if is_short and can_store_wanted else 0,
         )
 
     def _with_defaults(

@@ -29,6 +29,7 @@ from liftbridge.broker.services import ServerProblem
 from liftbridge.core.replication.follower import ResetLogAction, TruncateLogAction
 from liftbridge.core.replication.verdict import TruncationLoss, is_abandoned
 from liftbridge.log import KEPT_DAYS
+from liftbridge.protocol.stream_settings import REPLICATED
 from liftbridge.util.formatting import counted
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -94,7 +95,11 @@ class TruncationReporter:
             return
         # A replica learns of a commit late, so an unclean election may have given up a tail that was acked.
         follows_unclean_election = is_abandoned(log, partition.metadata.unclean_epoch)
-        may_be_acked = follows_unclean_election or not partition.stream.settings.is_replicated
+        # Until the upgrade is finished, the leader may have run 0.9.0, whose acks did not wait by default.
+        acks_waited = (
+            partition.stream.guarantees.majority or partition.stream.settings.durability == REPLICATED
+        )
+        may_be_acked = follows_unclean_election or not acks_waited
         now = trio.current_time()
         lost = _LostMessages(str(partition), leader, action.offset, action.loss, kept, now, may_be_acked)
         logger.log(logging.ERROR if action.loss.committed else logging.WARNING, "%s. %s", text, lost.problem)

@@ -130,6 +130,12 @@ class StreamCreator:
             if lack := self._replicas.lack_of_room(partitions - first):
                 raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
             factor = max(len(partition.target) for partition in stream.partitions)
+            if factor > len(self._controller.catalog.serving_brokers) > 0:
+                raise MetadataError(
+                    Reason.FAILED_PRECONDITION,
+                    f"the new partitions of stream {name!r} need {factor} servers that are neither down nor "
+                    "drained; start them or end their drains, and try again",
+                )
             placed = self._controller.catalog.place_partitions(state, partitions - first, factor, stream)
             return AddPartitionsOperation(name, stream.stream_id, first, placed)
 

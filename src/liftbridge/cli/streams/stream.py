@@ -191,8 +191,8 @@ async def _create(options: argparse.Namespace, client: lc.Client, output: Comman
     )
     if created and (raised := await _raised_values(options, client)):
         output.note(
-            f"stream {plain(options.name)} has {' and '.join(raised)}, because the durability `replicated` "
-            "allows no fewer copies; to accept fewer, create the stream with `--durability standard`"
+            f"stream {plain(options.name)} has {' and '.join(raised)}, because of its durability "
+            "`replicated`; to accept fewer copies, create the stream with `--durability standard`"
         )
 
 

@@ -10,8 +10,8 @@ There, the stored durability `replicated` stands for three replicas and a minimu
 Invariants:
 - The state machine applies `guarantees_for` to each creation and edit, so no proposer can give a replicated
   stream less than a majority.
-- A stream is never refused for a lack of servers unless it names a factor. It begins with the servers that
-  there are, and the controller adds the `missing_replicas` later (`moves.py`).
+- A new stream is never refused for a lack of servers unless it names a factor. It begins with the servers
+  that there are, and the controller adds the `missing_replicas` later (`moves.py`).
 - A replica is eligible to lead (`elr`) only while nothing can be committed without it. A lower minimum ISR
   therefore ends its eligibility if the ISR can then commit.
 
@@ -49,6 +49,17 @@ def guarantees_for(
     return guarantees
 
 
+def while_servers_are_away(
+    settings: StreamSettings, guarantees: DurabilitySettings, replicas: int
+) -> DurabilitySettings:
+    """Return the guarantees of a new stream that would have `replicas` if no server were down or drained.
+
+    Two replicas need no majority, so one of them could otherwise ack alone until the third is back.
+    """
+    needs_two = settings.is_replicated and replicas >= REPLICAS
+    return replace(guarantees, min_isr=max(guarantees.min_isr, 2)) if needs_two else guarantees
+
+
 def with_guarantees(index: int, stream: StreamRecord, guarantees: DurabilitySettings) -> StreamRecord:
     """Return the stream after the operation at `index` has changed its guarantees."""
 
@@ -61,7 +72,7 @@ def with_guarantees(index: int, stream: StreamRecord, guarantees: DurabilitySett
 
 def upgraded(index: int, stream: StreamRecord) -> StreamRecord:
     """Return a stream after the operation at `index` has put `FeatureLevel.SAFE_DEFAULTS` into effect."""
-    if stream.fewest_replicas < (least := own_least_replicas(stream)):
+    if stream.fewest_replicas < (least := least_before_upgrade(stream)):
         stream = replace(stream, wanted_replicas=max(stream.wanted_replicas, least))
     guarantees = guarantees_for(stream.settings, stream.guarantees, FeatureLevel.SAFE_DEFAULTS)
     return with_guarantees(index, stream, guarantees)
@@ -109,9 +120,16 @@ def named_factor(requested: int, durability: str | None) -> int:
     return 0 if requested == 1 and durability == REPLICATED else requested
 
 
-def own_least_replicas(stream: StreamRecord) -> int:
+def least_before_upgrade(stream: StreamRecord) -> int:
     """Return the number of replicas that a stream's durability stands for until the upgrade is finished."""
     return REPLICAS if stream.settings.durability == REPLICATED and not stream.guarantees.majority else 1
+
+
+def wanted_after_edit(stream: StreamRecord, changes: StreamSettings, level: int) -> int:
+    """Return `wanted_replicas` after an edit. Naming `replicated` overrules a single replica."""
+    if level < FeatureLevel.SAFE_DEFAULTS or named_factor(stream.replication_factor, changes.durability):
+        return stream.wanted_replicas
+    return REPLICAS
 
 
 def missing_replicas(streams: Mapping[str, StreamRecord]) -> dict[str, int]:
@@ -119,7 +137,7 @@ def missing_replicas(streams: Mapping[str, StreamRecord]) -> dict[str, int]:
     wanted = {}
     for name, stream in streams.items():
         source = source_of_dead_letters(streams, name, stream.subject)
-        least = max(own_least_replicas(stream), source.replication_factor if source else 1)
+        least = max(least_before_upgrade(stream), source.replication_factor if source else 1)
         if stream.wanted_replicas or (least > 1 and stream.fewest_replicas < least):
             wanted[name] = max(least, stream.wanted_replicas)
     return wanted
@@ -134,7 +152,7 @@ def check_shrinking(streams: Mapping[str, StreamRecord], stream: StreamRecord, r
             f"{source.replication_factor} replicas; `liftbridge cluster replicas {source.name} {replicas}` "
             "changes both"
         )
-    elif replicas < own_least_replicas(stream):
+    elif replicas < least_before_upgrade(stream):
         text = (
             f"stream {stream.name!r} keeps {REPLICAS} replicas while the upgrade of the cluster is not "
             "finished; first run `liftbridge cluster upgrade finish`"

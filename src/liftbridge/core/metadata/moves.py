@@ -24,7 +24,7 @@ from types import MappingProxyType
 from liftbridge.core.metadata.balance import ReplicaPlanner, Step
 from liftbridge.core.metadata.broker_operations import UnregisterBrokerOperation
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
-from liftbridge.core.metadata.durability import check_shrinking, dead_letters_of, own_least_replicas
+from liftbridge.core.metadata.durability import check_shrinking, dead_letters_of, least_before_upgrade
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.replica_operations import (
@@ -134,7 +134,7 @@ def resized(
 
 def _may_follow(dead: StreamRecord, factor: int) -> bool:
     """Whether a dead-letter stream can have `factor` replicas, or has own settings that need more."""
-    needed = max(dead.settings.min_isr or 1, own_least_replicas(dead))
+    needed = max(dead.settings.min_isr or 1, least_before_upgrade(dead))
     return factor >= min(needed, dead.fewest_replicas)
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from liftbridge.core.metadata.deletions import with_agreement
-from liftbridge.core.metadata.durability import guarantees_for, with_guarantees
+from liftbridge.core.metadata.durability import guarantees_for, wanted_after_edit, with_guarantees
 from liftbridge.core.metadata.erasures import check_give_up, check_room, with_erased, with_given_up
 from liftbridge.core.metadata.groups import check_ids
 from liftbridge.core.metadata.model import (
@@ -111,6 +111,7 @@ def changed(index: int, stream: StreamRecord, operation: StreamOperation, level:
         with_guarantees(index, stream, guarantees),
         settings=settings,
         more_subjects=edited_subjects(stream, operation.add_subjects, operation.remove_subjects)[1:],
+        wanted_replicas=wanted_after_edit(stream, operation.settings, level),
         mirror=_with_own_settings(stream.mirror, operation),
         key_fence=0 if operation.key_fence else stream.key_fence,
     )
@@ -145,6 +146,7 @@ def _guarantees(stream: StreamRecord, operation: EditStreamOperation) -> Durabil
     before = stream.guarantees
     opts_out = stream.settings.durability == REPLICATED and edits("durability")
     opts_out &= operation.settings.durability != REPLICATED
+    opts_out |= before.majority and not operation.settings.is_replicated
     return replace(
         before,
         min_isr=operation.guarantees.min_isr if edits("min_isr") or opts_out else before.min_isr,

@@ -55,20 +55,23 @@ async def _create_stream(client: lc.Client, name: str, source: str) -> None:
     description = (await client.cluster.streams([source])).get(source)
     if description is None or (settings := description.settings) is None:
         raise lc.UnavailableError.of(lc.Reason.UNAVAILABLE, f"no server reports the settings of {source!r}")
+    replicas = len(original.partitions[0].replicas)
     with suppress(lc.StreamExistsError):  # another member was faster
         await client.create_stream(
             name,
             # Backups recognize a dead-letter stream by this form. With its name as the subject, a source that
             # records `<stream>.*` would get its own dead letters.
             f"_exec.dead.{origin}",
-            replication_factor=len(original.partitions[0].replicas),
+            replication_factor=replicas
+            if replicas < 3
+            else 0,  # the default also works while a server is down
             retention_max_age=settings.retention_max_age,
             retention_max_bytes=0,
             retention_max_messages=0,
             compact_enabled=False,
             optimistic_concurrency_control=False,
             encryption=settings.encryption,
-            min_isr=settings.min_isr,
+            min_isr=settings.min_isr if "min_isr" in settings.own else None,
             sync_policy=settings.sync_policy,
             compression=settings.compression,
             nats_copies=None if settings.nats_copies is None else False,
