@@ -41,10 +41,10 @@ from liftbridge.client._streams.stream_subjects import (
 )
 from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscription
 from liftbridge.client._subscribe.coverage import offsets_between, period_between, report_uncovered
-from liftbridge.client._subscribe.default_partition import DefaultPartitionSubscription
 from liftbridge.client._subscribe.latest import LatestMessageSearch
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._subscribe.subscription import Subscription, SubscriptionSpec, leader_info
+from liftbridge.client._subscribe.whole_stream import WholeStreamSubscription
 from liftbridge.client._tables.methods import ClientTableMixin
 from liftbridge.client._tracing.traced_publishing import TracedPublisher
 from liftbridge.client._tracing.tracing import reading_of, spans_of, with_send_span
@@ -666,7 +666,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 self._router, spec, self._options, on_gap, self.partition_watch
             )
         elif partition is None:
-            subscription = DefaultPartitionSubscription(
+            subscription = WholeStreamSubscription(
                 self._router, spec, self._options, on_gap, self.partition_watch
             )
         else:

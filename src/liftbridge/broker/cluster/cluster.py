@@ -109,7 +109,9 @@ class ClusterMember:
         self._shared_settings = shared_settings(config)
         namespace = config.clustering.namespace
         self._discovery = ServerDiscovery(connection, namespace, self._announcement, secrets)
-        self._address_book = ServerAddressBook(data, self._discovery, is_confined=self._addresses.is_confined)
+        self._address_book = ServerAddressBook(
+            data, self._discovery, is_loopback_only=self._addresses.is_loopback_only
+        )
         self._former_members = FormerMemberGuard(
             data, self._discovery, lambda *where: self.peers.identity_at(*where)
         )

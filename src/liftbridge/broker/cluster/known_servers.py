@@ -24,8 +24,10 @@ from liftbridge.protocol.credentials import is_loopback
 class ServerAddressBook:
     """The `AddressBook` of the connections to other servers. `state` is None until the metadata is loaded."""
 
-    def __init__(self, data: DataDirectory, discovery: ServerDiscovery, *, is_confined: bool = False) -> None:
-        self._is_confined = is_confined
+    def __init__(
+        self, data: DataDirectory, discovery: ServerDiscovery, *, is_loopback_only: bool = False
+    ) -> None:
+        self._is_loopback_only = is_loopback_only
         self.state: ClusterState | None = None
         self._data = data
         self._discovery = discovery
@@ -52,7 +54,7 @@ class ServerAddressBook:
         record = self._brokers.get(server_id)
         if record is not None:
             addresses += [_address(text) for text in record.addresses]
-        elif self._is_confined and self._brokers:
+        elif self._is_loopback_only and self._brokers:
             addresses = [address for address in addresses if is_loopback(address[0])]
         return tuple(dict.fromkeys(addresses))
 

@@ -59,7 +59,7 @@ class AdvertisedAddresses:
     external: tuple[tuple[str, Address], ...] = ()
 
     @property
-    def is_confined(self) -> bool:
+    def is_loopback_only(self) -> bool:
         """Whether only servers on this machine can connect."""
         return all(is_loopback(host) for host, _ in self.servers)
 

@@ -70,9 +70,12 @@ class EmbeddedNatsService(BaseServerService):
         self._data_dir = services.data.path
         nats = services.config.nats
         self.is_used = nats.embedded and nats.servers == NatsConfig().servers
-        has_login = nats.embedded_config or nats.user or nats.token or nats.credentials
-        self._is_private = self.is_used and services.config.tls.authenticates and not has_login
-        self.config = nats = replace(nats, token=secrets.token_urlsafe()) if self._is_private else nats
+        is_configured = nats.embedded_config or nats.user or nats.token or nats.credentials
+        self._needs_login = nats.embedded and services.config.tls.authenticates
+        self._has_random_token = self.is_used and self._needs_login and not is_configured
+        if self._has_random_token:
+            nats = replace(nats, token=secrets.token_urlsafe())
+        self.config = nats
         if nats.embedded_listen is not None:
             host, port = nats.embedded_listen.host, nats.embedded_listen.port
         self._server = EmbeddedNats(
@@ -120,7 +123,7 @@ class EmbeddedNatsService(BaseServerService):
             logger.info("the embedded NATS server listens on %s", self._server.bound_url)
             for block, host in self._server.listeners.blocks.items():
                 logger.info("the `%s` port of the embedded NATS server is bound to %s", block, host)
-            if self._is_private:
+            if self._has_random_token:
                 logger.info("the embedded NATS server admits only this server; nats.user lets programs in")
             if self.is_used:
                 self.urls = [url]

@@ -39,17 +39,17 @@ class ClusterSecrets:
     Attributes:
         current: `clustering.secret`.
         old: the secret that is still accepted during a transition, or None.
-        is_private: whether `current` is random, and no other server can have it.
+        is_random: whether `current` was generated at this start, so that no other server can have it.
     """
 
     current: bytes = field(default=b"", repr=False)
     old: bytes | None = field(default=None, repr=False)
-    is_private: bool = False
+    is_random: bool = False
 
     @classmethod
     def of(cls, config: ServerConfig) -> ClusterSecrets:
         if config.admits_no_servers:
-            return cls(secrets.token_bytes(), is_private=True)
+            return cls(secrets.token_bytes(), is_random=True)
         transition = config.transition
         old = "" if transition.accept_no_secret else transition.old_secret
         return cls((config.clustering.secret or "").encode(), None if old is None else old.encode())
@@ -84,7 +84,7 @@ class ClusterSecrets:
 
     def mismatch(self, own_id: str, other_id: str, message: _Signed) -> str:
         """Explain why `verify` has rejected a message. The text is the same for readers on both servers."""
-        if self.is_private:
+        if self.is_random:
             return (
                 f"{own_id} has authorization and no clustering.secret, so it admits no other server: give "
                 "all servers the same secret"

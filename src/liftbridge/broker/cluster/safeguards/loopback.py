@@ -34,7 +34,7 @@ class LoopbackGuard:
 
     async def check_announced(self, other: ServerAnnouncement) -> None:
         """Check a running server with which this one is about to form a cluster."""
-        if not self._own.is_confined:
+        if not self._own.is_loopback_only:
             return
         # Two processes of one machine cannot listen on the same address.
         if (other.host, other.port) in self._own.servers:
@@ -49,13 +49,13 @@ class LoopbackGuard:
 
     async def watch_cluster(self, cluster_id: uuid.UUID | None) -> None:
         """Check the members that start after this server, until cancelled."""
-        while self._own.is_confined:
+        while self._own.is_loopback_only:
             await self._discovery.wait_for_announcement()
             await self.check_cluster(cluster_id)
 
     async def check_registered(self, state: ClusterState) -> None:
         """Check the live servers in current metadata, which may be cut off from this server's NATS."""
-        if self._own.is_confined:
+        if self._own.is_loopback_only:
             for broker in [each for each in state.brokers.values() if each.alive]:
                 await self._check_hosts(broker.id, [each.rpartition(":")[0] for each in broker.addresses])
 

@@ -21,7 +21,7 @@ from liftbridge.client.options import Options
 from liftbridge.client.values import OnGap, StreamInfo
 
 
-class DefaultPartitionSubscription(Subscription):
+class WholeStreamSubscription(Subscription):
     """A subscription to all partitions of a stream, or to those of the given keys if the stream is keyed."""
 
     def __init__(
@@ -37,7 +37,7 @@ class DefaultPartitionSubscription(Subscription):
         self._merged: AllPartitionsSubscription | None = None  # reads several partitions
         self._grown: StreamInfo | None = None  # the stream, once it has more than the partition being read
 
-    async def __aenter__(self) -> DefaultPartitionSubscription:
+    async def __aenter__(self) -> WholeStreamSubscription:
         spec = self._spec
         self._router.forget(spec.stream)  # partitions may have been added
         info = await self._router.stream(spec.stream)
