@@ -56,3 +56,13 @@ def test_choice_that_is_made_by_name_is_accepted(load_text, text):
 
 def test_server_with_authorization_and_no_secret_stays_alone(load_text):
     assert load_text(AUTHZ).admits_no_servers
+
+
+def test_cluster_host_for_other_machines_needs_an_address_to_listen_on(load_text):
+    with pytest.raises(ConfigError, match="listens only on loopback; set listen"):
+        load_text("clustering.host: 10.0.0.5")
+    assert load_text("clustering.host: localhost").bind_address[0] == "127.0.0.1"
+    assert load_text("clustering.host: 10.0.0.5\nhost: 10.0.0.6").bind_address[0] == "10.0.0.6"
+    assert load_text("clustering.host: 10.0.0.5\nlisten: 127.0.0.1:1").bind_address == ("127.0.0.1", 1)
+    in_the_image = {"LIFTBRIDGE_DEFAULT_HOST": "::", "LIFTBRIDGE_CLUSTERING_HOST": "10.0.0.5"}
+    assert load(None, {}, in_the_image).bind_address[0] == "::"

@@ -108,7 +108,7 @@ OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "clustering.replica.fill.max.rate": ("7", lambda c: c.clustering.replica_fill_max_rate, 7),
     "nats.standby.max.bytes": ("7", lambda c: c.nats.standby_max_bytes, 7),
     "logging.format": ("JSON", lambda c: c.logging.format, "json"),
-    "clustering.host": ("inner", lambda c: c.clustering.host, "inner"),
+    "clustering.host": ("127.0.0.2", lambda c: c.clustering.host, "127.0.0.2"),
     "clustering.port": ("19292", lambda c: c.clustering.port, 19292),
     "clustering.rejoin": ("2027", lambda c: c.clustering.rejoin, "2027"),
     "clustering.zone": ("eu-west-1a", lambda c: c.clustering.zone, "eu-west-1a"),

@@ -138,6 +138,7 @@ def _complete(
 def _check_combinations(config: ServerConfig) -> None:
     tls = config.tls
     nats = config.nats
+    _check_cluster_host(config)
     _check_pair("tls.key", tls.key, "tls.cert", tls.cert)
     _check_pair("nats.tls.key", nats.tls_key, "nats.tls.cert", nats.tls_cert)
     if tls.client_auth_enabled and not tls.enabled:
@@ -235,6 +236,16 @@ def _check_transition(config: ServerConfig, *, tokens: bool) -> None:
         raise ConfigError(
             "transition.accept.no.certificate has no effect, because certificates are optional with "
             "tls.client.authz.tokens; remove it"
+        )
+
+
+def _check_cluster_host(config: ServerConfig) -> None:
+    """Refuse to announce an address to other machines while listening on loopback only by default."""
+    announced = config.clustering.host
+    if announced and not is_loopback(announced) and config.listen is None and config.host is None:
+        raise ConfigError(
+            f"clustering.host tells other servers to connect to {announced}, but this server listens only on "
+            f"loopback; set listen to an address of this machine, or to :{config.port} for all interfaces"
         )
 
 

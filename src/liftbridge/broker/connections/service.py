@@ -58,7 +58,8 @@ class EmbeddedNatsService(BaseServerService):
     `host` and `port` are passed to `EmbeddedNats` unless the configuration has an address or a NATS file.
 
     Whoever can use NATS can read and write streams. If gRPC requires a login and none is configured for NATS,
-    the embedded server therefore gets a random token, which only this server knows.
+    the embedded server therefore gets a random token, which only this server knows. A NATS file defines its
+    own logins, so `check_login` refuses one that opens a port to other machines and asks for none.
 
     Attributes:
         config: the settings with which to connect to NATS.
@@ -99,11 +100,14 @@ class EmbeddedNatsService(BaseServerService):
         return self.is_used and host is not None and not is_loopback(host)
 
     def check_login(self, *, is_required: bool) -> None:
-        """Raise ConfigError if a login is configured, but NATS has said that it requires none."""
+        """Raise ConfigError if NATS has said that it requires no login, although the settings rely on one."""
+        listeners = self._server.listeners
+        if is_required or listeners.admits_guests:
+            return
         nats = self.config
         keys = {"nats.user": nats.user, "nats.token": nats.token, "nats.credentials": nats.credentials}
         given = next((key for key, value in keys.items() if value), None)
-        if given and self.is_used and not is_required and not self._server.listeners.admits_guests:
+        if given and self.is_used:
             remedy = (
                 "set `authorization` in its file (nats.embedded.config)"
                 if nats.embedded_config
@@ -112,6 +116,15 @@ class EmbeddedNatsService(BaseServerService):
             raise ConfigError(
                 f"{given} would protect nothing, because the embedded NATS server asks for no login; "
                 f"{remedy}, or remove {given}"
+            )
+        hosts = (listeners.host, *listeners.blocks.values())
+        exposed = next((host for host in hosts if host is not None and not is_loopback(host)), None)
+        if self._needs_login and exposed is not None:
+            raise ConfigError(
+                f"the embedded NATS server listens on {exposed} and asks for no login, so other machines "
+                "could read and write streams without the login that gRPC requires; add the users that "
+                "`liftbridge nats-permissions` prints to its file (nats.embedded.config) and set nats.user, "
+                "or name a user for clients without a login in `no_auth_user` there"
             )
 
     async def start(self) -> None:
