@@ -85,15 +85,15 @@ class Removal:
         return [*found, *self.remarks]
 
     def covers(self, now: Removal) -> bool:
-        """Return whether somebody who has confirmed this removal has also confirmed `now`."""
-        if now.created != self.created:
-            return False
-        if self.is_uncertain:
-            return True  # the user has accepted a loss of unknown size
+        """Return whether somebody who has confirmed this removal has also confirmed `now`.
+
+        Consent to a loss that could not be counted does not extend to growth in what was counted.
+        """
         return not (
-            now.is_uncertain
+            now.created != self.created
+            or (now.is_uncertain and not self.is_uncertain)
             or has_outgrown(self.messages, now.messages)
-            or any(text not in self.losses for text in now.losses)
+            or any(has_outgrown(self.losses.get(text, 0), count) for text, count in now.losses.items())
         )
 
 
