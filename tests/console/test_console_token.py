@@ -4,7 +4,8 @@ import httpx2 as httpx
 import pytest
 import trustme
 from calls import TIMEOUT
-from console_support import OURS, started, write_passwords
+from console_support import OURS, environment, started, write_passwords
+from harness import run_command
 
 from liftbridge.admin.dev.settings import start_console_process
 
@@ -57,3 +58,17 @@ def test_url_has_no_token_if_none_is_needed(shared, token_file, tmp_path):
     ):
         with started(shared.address, *flags) as (url, _):
             assert (url.endswith("/"), status(url)) == (True, expected)
+
+
+def test_user_header_lends_credentials_only_if_local_users_are_trusted(shared, token_file):
+    proxied = ("--user-header", "X-User")
+    lending = (*proxied, "--token-file", token_file)
+    done = run_command(
+        "console", "--server", shared.address, "--listen", "127.0.0.1:0", *lending, environment=environment()
+    )
+    assert done.status == 2
+    assert "add --trust-local-users" in done.err
+    for flags in (proxied, (*lending, "--trust-local-users")):
+        with started(shared.address, *flags) as (url, _):
+            named = httpx.get(f"{url}api/message", headers=OURS | {"X-User": "ann"}, timeout=TIMEOUT)
+            assert (status(url), named.status_code) == (401, 400)

@@ -241,10 +241,19 @@ def login_of(options: ConsoleOptions, place: ListenAddress) -> PasswordAuthentic
 
 
 def token_of(options: ConsoleOptions, target: ConnectionTarget) -> str:
-    """Return the token that keeps other users of this machine from the credentials, if one is needed."""
-    has_login = options.auth_file is not None or options.user_header
-    if has_login or options.trusts_local_users or not target.has_credentials:
+    """Return the token that keeps other users of this machine from the credentials, if one is needed.
+
+    Raises CommandError if they could get at the credentials by sending the header of a proxy.
+    """
+    if options.auth_file is not None or options.trusts_local_users or not target.has_credentials:
         return ""
+    if options.user_header:
+        raise CommandError(
+            f"every user of this machine could send the header {options.user_header} and so use the "
+            "console's credentials for the cluster; add --trust-local-users if they all may, or use "
+            "--auth-file instead of --user-header",
+            ExitStatus.USAGE,
+        )
     return options.token or secrets.token_urlsafe(32)
 
 

@@ -43,7 +43,7 @@ def parser() -> argparse.ArgumentParser:
         "--user-header",
         default="",
         metavar="NAME",
-        help="header in which a reverse proxy passes the user name",
+        help="header with the user name from a reverse proxy; with credentials, needs --trust-local-users",
     )
     access.add_argument(
         "--trust-local-users",
