@@ -7,7 +7,6 @@ dialog also shows what the change would do, the action only makes a plan, and th
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
@@ -28,7 +27,6 @@ from liftbridge.console.message_model import uncovered_documents
 from liftbridge.console.plans import ActionPlan, Document
 from liftbridge.console.responses import ApiError
 from liftbridge.console.wording import counted, sentence_start
-from liftbridge.util.concurrency import visit_all
 from liftbridge.util.quantities import INT64_MAX
 
 _MAX_PLAN_ROWS = 200
@@ -362,14 +360,8 @@ async def _plan_reset(client: lc.Client, given: ActionArguments) -> ActionPlan:
 
     async def reset() -> Document:
         # A target such as "latest" may mean other offsets by now, so the group is reset to the shown ones.
-        targets: defaultdict[tuple[str, int], list[int]] = defaultdict(list)
-        for each in changed:
-            targets[each.stream, each.after + 1].append(each.partition)
-
-        async def move(target: tuple[str, int]) -> None:
-            await client.cluster.reset_group(group, target[1], stream=target[0], partitions=targets[target])
-
-        await visit_all(move, targets)
+        offsets = {(each.stream, each.partition): each.after + 1 for each in changed}
+        await client.cluster.reset_group(group, offsets)
         return {"done": f"Group {group} continues at its new positions", **document}
 
     return ActionPlan(document, reset)

@@ -882,7 +882,7 @@ class DescribeGroupsResponse(_message.Message):
     def __init__(self, groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., incomplete: _Optional[str] = ..., time: _Optional[int] = ...) -> None: ...
 
 class ResetGroupRequest(_message.Message):
-    __slots__ = ("group", "stream", "partitions", "earliest", "latest", "offset", "time", "dry_run")
+    __slots__ = ("group", "stream", "partitions", "earliest", "latest", "offset", "time", "dry_run", "offsets")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -891,6 +891,7 @@ class ResetGroupRequest(_message.Message):
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
     group: str
     stream: str
     partitions: _containers.RepeatedScalarFieldContainer[int]
@@ -899,7 +900,18 @@ class ResetGroupRequest(_message.Message):
     offset: int
     time: int
     dry_run: bool
-    def __init__(self, group: _Optional[str] = ..., stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., earliest: bool = ..., latest: bool = ..., offset: _Optional[int] = ..., time: _Optional[int] = ..., dry_run: bool = ...) -> None: ...
+    offsets: _containers.RepeatedCompositeFieldContainer[ResetOffset]
+    def __init__(self, group: _Optional[str] = ..., stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., earliest: bool = ..., latest: bool = ..., offset: _Optional[int] = ..., time: _Optional[int] = ..., dry_run: bool = ..., offsets: _Optional[_Iterable[_Union[ResetOffset, _Mapping]]] = ...) -> None: ...
+
+class ResetOffset(_message.Message):
+    __slots__ = ("stream", "partition", "offset")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    offset: int
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ResetPosition(_message.Message):
     __slots__ = ("stream", "partition", "before", "after")

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from calls import fresh
+import released
+from calls import create, fresh
 from client_support import both_backends, run, take
 from harness import Server
 
 import liftbridge.client as lc
+from liftbridge.client import sync
 
 
 @pytest.fixture(scope="module")
@@ -63,3 +65,35 @@ def test_consumer_without_cursors_raises_an_error_with_the_setting(tmp_path, bac
 
     with Server(tmp_path / "server", {"cursors.stream.partitions": 0}) as server:
         run(backend, scenario)
+
+
+def test_offsets_of_several_streams_are_set_together_or_not_at_all(shared):
+    one, other, group = fresh("a"), fresh("b"), fresh("group")
+    with sync.connect(shared.address) as client:
+        for name in (one, other):
+            client.create_stream(name, partitions=2)
+            for partition in (0, 0, 0, 1, 1):
+                client.publish(name, b"x", partition=partition)
+        client.cluster.reset_group(group, {(one, 0): 1, (one, 1): 99, (other, 1): 0})
+        with pytest.raises(lc.NotFoundError):
+            client.cluster.reset_group(group, {(one, 0): 3, (other, 2): 0})
+        with pytest.raises(lc.InvalidArgumentError, match="internal stream"):
+            client.cluster.reset_group(group, {(one, 0): 3, ("__cursors", 0): 0})
+        with pytest.raises(ValueError, match="is a mapping"):
+            client.cluster.reset_group(group, {(one, 0): 3}, stream=one)
+        stored = client.cluster.groups([group]).groups[group].positions
+        positions = {(each.stream, each.partition): each.position for each in stored}
+        assert positions == {(one, 0): 0, (one, 1): 1, (other, 0): None, (other, 1): -1}
+
+
+@pytest.mark.timeout(900)  # the released version may have to be built first
+def test_previous_release_refuses_offsets_by_partition(tmp_path):
+    environment = released.environment(released.RELEASES["0.9.0"])
+    with (
+        Server(tmp_path, {"cursors.stream.partitions": 1}, environment=environment) as old,
+        sync.connect(old.address) as client,
+    ):
+        name = create(old.api())
+        with pytest.raises(lc.UnsupportedError, match="list of offsets"):
+            client.cluster.reset_group("g", {(name, 0): 0})
+        assert not client.cluster.groups(["g"]).groups

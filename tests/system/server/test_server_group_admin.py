@@ -149,6 +149,8 @@ def test_reset_creates_positions_for_an_unread_stream(stubs, operator):
         {"latest": True},
         {"group": group},
         {"group": group, "stream": "__cursors", "latest": True},
+        {"group": group, "offsets": [{"stream": name}], "latest": True},
+        {"group": group, "offsets": [{"stream": name}, {"stream": name}]},
     ):
         with refused(grpc.StatusCode.INVALID_ARGUMENT):
             operator.ResetGroup(**wrong)

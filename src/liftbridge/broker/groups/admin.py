@@ -156,25 +156,28 @@ class GroupAdmin:
     async def reset(self, request: cluster_pb2.ResetGroupRequest) -> cluster_pb2.ResetGroupResponse:
         """Store new positions for a group without members. Raises MetadataError and RpcFailedError."""
         check_ids(groupId=request.group)
-        if request.WhichOneof("to") is None:
-            raise invalid("specify where the group continues: earliest, latest, an offset or a time")
+        offsets = _listed_offsets(request)
         await self._controller.refresh()
         self._check_inactive(request.group)
         before = await self._positions(request.group)
-        places = self._selected_partitions(request, before)
+        places = self._existing(offsets) if offsets else self._selected_partitions(request, before)
         bounds = await self._offsets.bounds_of(places)
 
         async def new_position(where: StreamPartition) -> int:
-            if where not in bounds and not request.earliest:
+            offset = offsets.get(where)
+            if where not in bounds and not (request.earliest or offset == 0):
                 stream, partition = where
                 raise MetadataError(
                     Reason.FAILED_PRECONDITION,
                     f"the offsets of partition {partition} of stream {shown(stream)} are not known, so "
                     "nothing was changed; see `liftbridge stream info`",
                 )
-            # The partition's offsets can be unknown here only in a reset to `earliest`. The empty default
-            # range then yields -1, which is stored as FROM_OLDEST.
-            return await self._target(request, where, bounds.get(where, OffsetRange(0, 0))) - 1
+            # The partition's offsets can be unknown here only in a reset to the oldest message. The empty
+            # default range then yields -1, which is stored as FROM_OLDEST.
+            known = bounds.get(where, OffsetRange(0, 0))
+            if offset is None:
+                offset = await self._target(request, where, known)
+            return max(known.first, min(offset, known.next)) - 1
 
         response = cluster_pb2.ResetGroupResponse()
         for where, after in zip(places, await visit_all(new_position, places), strict=True):
@@ -285,6 +288,13 @@ class GroupAdmin:
         stream = self._stream(request.stream or _only_stream(request.group, before))
         return [(stream.name, partition) for partition in chosen_partitions(stream, request.partitions)]
 
+    def _existing(self, places: Iterable[StreamPartition]) -> list[StreamPartition]:
+        """Return the partitions in order. Raises MetadataError if one does not exist."""
+        ordered = sorted(places)
+        for name, number in ordered:
+            chosen_partitions(self._stream(name), [number])
+        return ordered
+
     def _stream(self, name: str) -> StreamRecord:
         if name in RESERVED_NAMES:
             raise invalid(f"the internal stream {name!r} belongs to the servers; groups do not read it")
@@ -293,16 +303,26 @@ class GroupAdmin:
     async def _target(
         self, request: cluster_pb2.ResetGroupRequest, where: StreamPartition, bounds: OffsetRange
     ) -> int:
-        """Return the offset of the message that the group reads next."""
+        """Return the offset of the message that the group reads next, which may be out of bounds."""
         kind = request.WhichOneof("to")
         if kind == "earliest":
             return bounds.first
         if kind == "latest":
             return bounds.next
-        requested_offset = (
-            request.offset if kind == "offset" else await self._offsets.find_time(where, request.time)
-        )
-        return max(bounds.first, min(requested_offset, bounds.next))
+        return request.offset if kind == "offset" else await self._offsets.find_time(where, request.time)
+
+
+def _listed_offsets(request: cluster_pb2.ResetGroupRequest) -> dict[StreamPartition, int]:
+    """Return the offsets that a reset lists, if any. Raises INVALID_ARGUMENT unless its target is clear."""
+    offsets = {(each.stream, each.partition): each.offset for each in request.offsets}
+    has_target = request.WhichOneof("to") is not None
+    if not offsets and not has_target:
+        raise invalid("specify where the group continues: earliest, latest, an offset or a time")
+    if offsets and (has_target or request.stream or request.partitions):
+        raise invalid("a request with `offsets` must not have a stream, partitions or another target")
+    if len(offsets) != len(request.offsets):
+        raise invalid("a partition is named twice")
+    return offsets
 
 
 def _check_skippable(reader: ReaderPosition, offset: int, bounds: OffsetRange | None) -> None:

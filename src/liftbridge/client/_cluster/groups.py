@@ -15,9 +15,11 @@ from typing import Any, Literal
 from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client._streams.stream_subjects import log_warnings
 from liftbridge.client._subscribe.coverage import period_between, report_uncovered
+from liftbridge.client.errors import InvalidArgumentError, Reason, UnsupportedError
 from liftbridge.client.values import Timestamp, nanoseconds_of
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.coverage import UncoveredPeriod, by_partition
+from liftbridge.protocol.names import RESERVED_NAMES
 
 ResetTarget = Literal["earliest", "latest"] | int | datetime | Timestamp
 """The message that a group reads next: the oldest one ("earliest"), the next one to be published ("latest"),
@@ -161,7 +163,7 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
     async def reset_group(
         self,
         group: str,
-        to: ResetTarget,
+        to: ResetTarget | Mapping[tuple[str, int], int],
         *,
         stream: str = "",
         partitions: Sequence[int] = (),
@@ -171,7 +173,8 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
         """Set the positions of a consumer group that has no members.
 
         Args:
-            to: The message that the group reads next.
+            to: The message that the group reads next, or its offset for each `(stream, partition)`. Such a
+                mapping also replaces `stream` and `partitions`.
             stream: The stream to reset. Defaults to all streams in which the group has a position.
             partitions: The partitions of `stream`, or of the group's only stream. Defaults to all.
             dry_run: Only return what would change.
@@ -183,12 +186,29 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
             RpcError: With FAILED_PRECONDITION, if the group has members.
             NotFoundError: The stream or partition does not exist, or no `stream` is given and the group
                 has no position.
+            UnsupportedError: `to` is a mapping, and the server is older than 0.10.0. Nothing was changed.
         """
         request = cluster_pb2.ResetGroupRequest(
             group=group, stream=stream, partitions=partitions, dry_run=dry_run
         )
-        set_target(request, to)
-        response = await self._call("ResetGroup", request, timeout)
+        if isinstance(to, Mapping):
+            if stream or partitions:
+                raise ValueError("do not pass `stream` or `partitions` when `to` is a mapping by partition")
+            if not to:
+                return ()
+            for (name, number), offset in to.items():
+                request.offsets.add(stream=name, partition=number, offset=offset)
+        else:
+            set_target(request, to)
+        try:
+            response = await self._call("ResetGroup", request, timeout)
+        except InvalidArgumentError as error:
+            # An older server does not see the offsets, and refuses the request for its lack of a target.
+            names = {each.stream for each in request.offsets}
+            if not names or not group or names & RESERVED_NAMES:
+                raise
+            text = "this server cannot reset a group to a list of offsets; upgrade it to 0.10.0 or later"
+            raise UnsupportedError.of(Reason.UNIMPLEMENTED, text) from error
         partitions_of = defaultdict[str, list[int]](list)
         for each in response.positions:
             partitions_of[each.stream].append(each.partition)
