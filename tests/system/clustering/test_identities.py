@@ -97,7 +97,7 @@ def test_data_directory_of_another_cluster_is_reported_on_both_sides(tmp_path, n
 def test_only_copy_of_a_replica_is_never_deleted(tmp_path):
     """The identity file belongs to another server, so all partitions seem to have moved away."""
     with Server(tmp_path, {"clustering.server.id": "one"}) as server:
-        create(server.api(), "orders")
+        create(server.api(), "orders", replicationFactor=1)
         publish_many(server.api(), "orders", VALUES)
         server.stop()
         other = DataDirectory.open(tmp_path / "other", "two")

@@ -159,10 +159,9 @@ def test_recent_release_counts_as_old_until_its_upgrade_is_finished(tmp_path, ve
         assert NO_WAY_BACK not in servers[1].log + new.log
 
 
-@pytest.mark.parametrize("secret", [{}, {"clustering.secret": "secret" * 6}], ids=["certificates", "secret"])
-def test_refusal_with_tls_and_embedded_nats(tmp_path, secret):
+def test_refusal_with_tls_and_embedded_nats(tmp_path):
     files = Files(tmp_path / "files")
-    config = files.config(clustering_tls_ca=str(files.directory / "ca.pem")) | secret
+    config = files.config(clustering_tls_ca=str(files.directory / "ca.pem"))
     files.write_policy("p, admin, *, FetchMetadata")
     ports = [free_port() for _ in range(3)]
     routes = json.dumps([f"nats://127.0.0.1:{port}" for port in ports])

@@ -36,8 +36,8 @@ class LoopbackGuard:
         """Check a running server with which this one is about to form a cluster."""
         if not self._own.is_loopback_only:
             return
-        # Two processes of one machine cannot listen on the same address.
-        if (other.host, other.port) in self._own.servers:
+        # Two processes of one machine cannot listen on the same address, although they may share a proxy's.
+        if set(other.addresses) <= set(self._own.servers):
             self._refuse(other.server_id, "")
         await self._check_hosts(other.server_id, [host for host, _ in other.addresses])
 

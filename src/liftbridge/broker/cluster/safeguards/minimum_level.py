@@ -137,7 +137,7 @@ class MinimumLevelGuard:
                 f"an earlier release runs on {', '.join(map(book.described, confirmed))}, with a feature "
                 f"level below {FeatureLevel.MINIMUM} in effect, and liftbridge {__version__} cannot run "
                 f"beside it. {consequence}. Either upgrade one server at a time to "
-                f"{first_release_with(FeatureLevel.CURRENT - 1)} first, and run `liftbridge cluster upgrade "
+                f"{first_release_with(FeatureLevel.MINIMUM + 1)} first, and run `liftbridge cluster upgrade "
                 f"finish`; or make a backup, stop all servers, and then start {__version__} on them, after "
                 "which they cannot go back"
             )
