@@ -365,8 +365,9 @@ def test_extreme_numbers_are_handled(api):
             stream=stream, startPosition="EARLIEST", stopPosition="STOP_OFFSET", stopOffset=least
         )
         assert refused(api.Subscribe, request)[0] == INVALID_ARGUMENT
-        request = api_pb2.PublishRequest(stream=stream, expectedOffset=start)
-        assert refused(api.Publish, request)[0] == INVALID_ARGUMENT
+        if start != -1:  # which means no condition
+            request = api_pb2.PublishRequest(stream=stream, expectedOffset=start)
+            assert refused(api.Publish, request)[0] == INVALID_ARGUMENT
         assert publish(api, stream, b"2").offset > 0
     for number in (-(1 << 31), -1, 1, (1 << 31) - 1):
         for request, call in (

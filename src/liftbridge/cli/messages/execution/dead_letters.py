@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from liftbridge.admin.deferred import lc
 from liftbridge.protocol.dead_letters import dead_letter_headers, plain_text_refusal
-from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER, is_condition_header
 
 
 async def store_dead_letter(
@@ -28,7 +28,7 @@ async def store_dead_letter(
     headers = {
         header: value
         for header, value in dead_letter_headers(message, writer_id, group, reason, deliveries).items()
-        if not header.startswith("Nats-Expected-")  # these conditions were about the original stream
+        if not is_condition_header(header)
     }
     headers[MESSAGE_ID_HEADER] = f"{writer_id}/{message.offset}/{message.timestamp}".encode()
     await client.publish(
