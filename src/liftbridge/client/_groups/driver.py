@@ -30,6 +30,7 @@ from liftbridge.client.errors import (
     LiftbridgeError,
     NotFoundError,
     PartitionPausedError,
+    PermissionDeniedError,
     Reason,
     RpcError,
     StatusCode,
@@ -103,7 +104,7 @@ class MemberDriver(MemberLoop[RpcError]):
             await self.membership.join()
 
     async def run(self) -> None:
-        """Send heartbeats and read partitions, until cancelled or replaced by another instance."""
+        """Send heartbeats and read partitions, until cancelled, denied or replaced by another instance."""
         try:
             async with anyio.create_task_group() as tasks:
                 if self._settings.checkpoint_interval > 0:
@@ -224,18 +225,25 @@ class MemberDriver(MemberLoop[RpcError]):
         return in_order_of_reader(granted, member.instance)
 
     async def _recover(self, error: RpcError) -> float | None:
-        if isinstance(error, ConsumerFencedError):
-            self.reader.failure = error
+        try:
+            if await self._diagnose(error):
+                return 0.0
+        except (ConsumerFencedError, PermissionDeniedError) as final:
+            self.reader.failure = final
             return None
-        if await self._diagnose(error):
-            return 0.0
         if not self._starts_at_end:
             self.begun.set()
         return self.member.heartbeat_pause
 
     async def _diagnose(self, error: RpcError) -> bool:
-        """Find out why a heartbeat has failed, and return whether to send the next one at once."""
+        """Find out why a heartbeat has failed, and return whether to send the next one at once.
+
+        Raises ConsumerFencedError or PermissionDeniedError if the member cannot continue.
+        """
+        if isinstance(error, ConsumerFencedError | PermissionDeniedError):
+            raise error
         member = self.member
+        recovery = None
         try:
             recovery = await self.membership.diagnose(error)
             if recovery is Recovery.JOIN_AGAIN:
@@ -245,6 +253,8 @@ class MemberDriver(MemberLoop[RpcError]):
             elif recovery is Recovery.REPORT_COORDINATOR:
                 await self.membership.report_coordinator()
         except RpcError as second:
+            if recovery is Recovery.JOIN_AGAIN and isinstance(second, PermissionDeniedError):
+                raise
             logger.info("consumer %s: group %s does not answer: %s", member.consumer, member.group, second)
             return False
         return recovery in (Recovery.RETRY_NOW, Recovery.JOIN_AGAIN)
