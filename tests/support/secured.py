@@ -44,7 +44,8 @@ def all_rules(client: str, *resources: str) -> list[str]:
         for check in checks
         for resource in resources
     )
-    return list(dict.fromkeys(rules))
+    of_partitions = (f"p, {client}, {resource}.*, RecordSubject" for resource in resources)
+    return list(dict.fromkeys((*rules, *of_partitions)))
 
 
 class Files:

@@ -126,6 +126,18 @@ async def test_subjects_are_checked_whether_or_not_the_policy_has_rules_for_them
                 create(subject, *rules)
 
 
+async def test_wildcard_rule_covers_the_subjects_of_partitions_that_no_rule_denies(tmp_path):
+    model = MODEL.replace("p = sub, obj, act", "p = sub, obj, act, eft").replace(
+        "== allow))", "== allow)) && !some(where (p.eft == deny))"
+    )
+    rules = "p, joe, a.*, RecordSubject, allow", "p, joe, a.2, RecordSubject, deny"
+    guard, context = authorizer(tmp_path, *rules, model=model), call("/proto.API/CreateStream")
+    guard.check_recording(context, "a.1", is_numbered=True)
+    for subject, is_numbered in ("a.2", True), ("b.1", True), ("a.1", False):
+        with pytest.raises(RpcFailedError, match=f"RecordSubject on resource '{subject}'"):
+            guard.check_recording(context, subject, is_numbered=is_numbered)
+
+
 async def test_client_cannot_publish_to_internal_subjects(tmp_path):
     everything = MODEL.replace("r.sub == p.sub && r.obj == p.obj && r.act == p.act", "r.sub == p.sub")
     guard = authorizer(tmp_path, "p, joe, x, x", model=everything, namespace="ns")

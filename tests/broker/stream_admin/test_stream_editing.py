@@ -32,13 +32,15 @@ class FakeCluster:
             stream_id=uuid.uuid4(),
             settings=StreamSettings(),
             guarantees=DEFAULT_GUARANTEES,
+            fewest_replicas=1,
             partitions=[SimpleNamespace(id=n, leader=f"s{n + 1}", paused=False) for n in range(2)],
         )
         self.faults = {}
         self.config = config
         self.controller = self.cluster = self
-        self.replicas = self.pausing = self.readiness = self.cleaner = None
+        self.replicas = self.pausing = self.readiness = self.cleaner = self.streams = None
         self.namespace = "liftbridge"
+        self.catalog = SimpleNamespace(stored_defaults=StreamSettings())
         self.state = SimpleNamespace(
             stream=lambda _: self.stream, check=lambda _: None, applied_index=1, partition=self.partition
         )
@@ -74,6 +76,7 @@ async def unreachable():
 @pytest.fixture
 def cluster(monkeypatch):
     monkeypatch.setattr("liftbridge.broker.stream_admin.editing.check_edit_stream", lambda *_: None)
+    monkeypatch.setattr(StreamEditor, "_check_subjects", lambda *_: trio.lowlevel.checkpoint())
     return FakeCluster(ServerConfig())
 
 
@@ -83,12 +86,12 @@ async def test_edit_fails_until_every_leader_confirms(cluster, fault, autojump_c
     cluster.faults["s2"] = fault
     for _ in range(2):  # the second request finds the stored "off", and has to wait too
         with pytest.raises(MetadataError, match=r"came from s2 within.*cluster status.*repeat") as raised:
-            await admin.edit(TURN_ON)
+            await admin.edit(TURN_ON, None)
         assert raised.value.code is Reason.FAILED_PRECONDITION
         assert cluster.stream.settings.nats_plain is False
     cluster.faults.clear()
     with pytest.raises(EditProposedError):
-        await admin.edit(TURN_ON)
+        await admin.edit(TURN_ON, None)
 
 
 async def test_edit_continues_when_an_unreachable_leader_is_replaced(cluster, autojump_clock):
@@ -98,10 +101,10 @@ async def test_edit_continues_when_an_unreachable_leader_is_replaced(cluster, au
 
     cluster.faults["s2"] = replaced
     with pytest.raises(EditProposedError):
-        await StreamEditor(cluster).edit(TURN_ON)
+        await StreamEditor(cluster).edit(TURN_ON, None)
 
 
 async def test_paused_partition_needs_no_confirmation(cluster, autojump_clock):
     cluster.faults["s2"], cluster.stream.partitions[1].paused = unreachable, True
     with pytest.raises(EditProposedError):
-        await StreamEditor(cluster).edit(TURN_ON)
+        await StreamEditor(cluster).edit(TURN_ON, None)

@@ -28,7 +28,7 @@ def run_programs(server, files, meanwhile):
 
     with connect("shop") as shop, connect("billing") as billing, connect("worker") as worker:
         for name in ("orders", "jobs"):
-            shop.create_stream(name, f"shop.{name}", exist_ok=True)
+            shop.create_stream(name, f"shop.{name}", partitions=2 if name == "orders" else 1, exist_ok=True)
             shop.publish(name, b"x")
         with worker.queue("jobs", group="printers") as jobs:
             next(jobs).done()
@@ -63,6 +63,8 @@ def test_programs_keep_working_with_the_printed_rules(tmp_path, release):
         done = run_programs(server, files, lambda: printed_rules(server, files, OLD_POLICY))
         assert done.status == 0, done.err
         assert "# p, intern, invoices, JoinConsumerGroup" in done.out
+        assert "p, shop, shop.orders.1, RecordSubject" in done.out
+        assert "shop.jobs.0" not in done.out
         assert server.stop() == 0
         policy = [*OLD_POLICY, *done.out.splitlines()]
         files.write_policy(*policy)

@@ -261,7 +261,7 @@ LINKS = "/liftbridge.Peers/"
 READER = [f"p, {{}}, {row.resource}, {row.action}" for row in ROWS.values() if row.reads]
 ALLOWED = [f"p, {{}}, {row.resource}, {row.action}" for row in ROWS.values() if row.action]
 # PlanRestore checks every right that the restore would need.
-ALLOWED += ["p, {}, new.in, RecordSubject", "p, {}, s, SetStreamReadonly"]
+ALLOWED += ["p, {}, new.in, RecordSubject", "p, {}, s.in.*, RecordSubject", "p, {}, s, SetStreamReadonly"]
 
 
 def every_rpc() -> dict[str, Any]:

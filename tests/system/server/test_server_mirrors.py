@@ -219,6 +219,11 @@ def test_mirror_logs_in_with_files_of_the_server_and_needs_its_own_right(tmp_pat
     ours.write_policy(
         *(f"p, {who}, orders, CreateStream" for who in ("ann", "bob")),
         *(f"p, ann, {each}" for each in ("eu, CreateMirror", "orders, Subscribe", "*, FetchMetadata")),
+        "p, ann, orders, RecordSubject",
+        *(
+            f"p, eve, {each}"
+            for each in ("eu, CreateMirror", "orders, CreateStream", "orders, PromoteMirror")
+        ),
     )
     config = theirs.config(tls_client_auth_enabled=False, tls_client_authz_tokens=str(theirs.tokens))
     admin, tls = theirs.add_token("admin"), lc.tls_context(ca=theirs.directory / "ca.pem")
@@ -238,7 +243,12 @@ def test_mirror_logs_in_with_files_of_the_server_and_needs_its_own_right(tmp_pat
             with refused(PRECONDITION, "the login at source eu fails"):
                 ann.CreateMirror(stream="orders", source="eu")
             (tmp_path / "eu.token").write_text(f"{token}\r\n")
+            eve = Operator(target, credentials=ours.credentials("eve"))
+            with refused(grpc.StatusCode.PERMISSION_DENIED, "RecordSubject on resource 'orders'"):
+                eve.CreateMirror(stream="orders", source="eu")
             ann.CreateMirror(stream="orders", source="eu")
+            with refused(grpc.StatusCode.PERMISSION_DENIED, "RecordSubject on resource 'orders'"):
+                eve.PromoteMirror(stream="orders")
             call = subscribe(ours.api(target, "ann"), "orders", startPosition=api_pb2.EARLIEST)
             assert next(call).value == b"a"
             with refused(grpc.StatusCode.PERMISSION_DENIED):

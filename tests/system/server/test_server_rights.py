@@ -17,11 +17,13 @@ from calls import (
 from harness import Server
 from secured import MODEL, Files
 
+from liftbridge.client import PermissionDeniedError, sync
 from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.proto.api_pb2 import PublishRequest, PublishToSubjectRequest
 
 DENIED = grpc.StatusCode.PERMISSION_DENIED
 ADMIN = "p, admin, *, *"
+MEMBER_ACTIONS = "FetchMetadata", "FetchPartitionMetadata", "Subscribe", "FetchCursor", "SetCursor", "Join*"
 NAMESPACE = "liftbridge-default"
 PATTERNS = MODEL.replace(
     "r.obj == p.obj && r.act == p.act", "keyMatch(r.obj, p.obj) && keyMatch(r.act, p.act)"
@@ -47,6 +49,10 @@ def _files(tmp_path_factory):
         "p, billing, s*, FetchCursor",
         "p, billing, __cursors, Publish",  # which the original server needs
         "p, reader, s*, Subscribe",
+        *(f"p, narrow, *, {action}" for action in ("CreateStream", "EditStream", "AddPartitions", "Fetch*")),
+        *(f"p, narrow, {subject}, RecordSubject" for subject in ("p3", "p3.1", "p4")),
+        *(f"p, {name}, *, {action}" for name in ("member", "deaf") for action in MEMBER_ACTIONS),
+        "p, member, *, FetchConsumerGroupAssignments",
     )
     return files
 
@@ -96,6 +102,44 @@ def test_each_subject_requires_the_right(files, server, admin):
     edit("dev", add_subjects=["dev.c"])
     with refused(DENIED, "is the subject of a stream"):
         publish(dev, "dev-two", ackInbox="dev.c")
+
+
+def test_subjects_of_partitions_require_the_right(files, server):
+    def denied(subject):
+        return pytest.raises(PermissionDeniedError, match=f"RecordSubject on resource '{subject}'")
+
+    with sync.connect(server.address, tls=files.context("narrow")) as client:
+        with denied("p3.0"):
+            client.create_stream("p3", partitions=2)
+        with denied("p3.2"):
+            client.create_stream("p3", partitions=3, nats_zero_suffix=False)
+        client.create_stream("p3", nats_zero_suffix=False)
+        with denied("p3.2"):
+            client.cluster.add_partitions("p3", 3)
+        client.cluster.add_partitions("p3", 2)
+        with denied("p3.0"):
+            client.cluster.edit_stream("p3", nats_zero_suffix=True)
+        with denied("p4.1"):
+            client.cluster.edit_stream("p3", add_subjects=["p4"])
+        stream = client.stream("p3")
+        assert (stream.subjects, len(stream.partitions)) == (("p3",), 2)
+
+
+def test_member_that_may_join_may_leave(files, server, admin):
+    stream, group = create(admin), fresh()
+    with sync.connect(server.address, tls=files.context("member")) as client:
+        for value in b"first", b"second":
+            publish(admin, stream, value)
+            with client.consumer(group, streams=[stream], stop="latest") as messages:
+                assert [message.value for message in messages] == [value]
+
+
+def test_member_ends_when_its_heartbeat_is_denied(files, server, admin):
+    stream = create(admin)
+    with sync.connect(server.address, tls=files.context("deaf")) as client:
+        with pytest.raises(PermissionDeniedError, match="FetchConsumerGroupAssignments"):
+            with client.consumer(fresh(), streams=[stream]) as messages:
+                next(messages)
 
 
 def test_cursors_require_only_their_own_right(files, server, admin):

@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from functools import partial
 
+from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.authz.recording import RecordingPermission
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cursors.handler import CursorHandler
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
@@ -49,6 +51,7 @@ class ApiServicer(api_grpc.APIServicer):
         forwarder: RpcForwarder,
     ) -> None:
         self.forwarder = forwarder
+        self._authorizer = services[AccessControlService].authorizer
         self._catalog = services[ClusterService].controller.catalog
         self._pausing = services[PartitionService].pausing
         self._publishing = publishing
@@ -66,7 +69,9 @@ class ApiServicer(api_grpc.APIServicer):
     async def CreateStream(
         self, input_message: api_pb2.CreateStreamRequest, request: RpcRequest
     ) -> api_pb2.CreateStreamResponse:
-        return await self._creator.create(input_message)
+        return await self._creator.create(
+            input_message, RecordingPermission(self._authorizer, request.context)
+        )
 
     async def DeleteStream(
         self, input_message: api_pb2.DeleteStreamRequest, request: RpcRequest

@@ -8,6 +8,8 @@ Tests: tests/client/cluster_api/test_client_operators.py.
 
 from __future__ import annotations
 
+from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.authz.recording import RecordingPermission
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.cluster_admin.brokers import BrokerAdmin
 from liftbridge.broker.cluster_admin.leaders import LeaderElector
@@ -54,6 +56,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         forwarder: RpcForwarder,
     ) -> None:
         self.forwarder = forwarder
+        self._authorizer = services[AccessControlService].authorizer
         self._data = services.data
         self._controller = services[ClusterService].controller
         self._mover = ReplicaMover(services[ClusterService])
@@ -135,7 +138,8 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def AddPartitions(
         self, input_message: cluster_pb2.AddPartitionsRequest, request: RpcRequest
     ) -> cluster_pb2.AddPartitionsResponse:
-        return await self._creator.add_partitions(input_message)
+        permission = RecordingPermission(self._authorizer, request.context)
+        return await self._creator.add_partitions(input_message, permission)
 
     async def DescribeGroups(
         self, input_message: cluster_pb2.DescribeGroupsRequest, request: RpcRequest
@@ -199,17 +203,20 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def CreateMirror(
         self, input_message: cluster_pb2.CreateMirrorRequest, request: RpcRequest
     ) -> cluster_pb2.CreateMirrorResponse:
-        return await self._mirrors.creation.create(input_message)
+        permission = RecordingPermission(self._authorizer, request.context)
+        return await self._mirrors.creation.create(input_message, permission)
 
     async def PromoteMirror(
         self, input_message: cluster_pb2.PromoteMirrorRequest, request: RpcRequest
     ) -> cluster_pb2.PromoteMirrorResponse:
-        return await self._mirrors.promotion.promote(input_message)
+        permission = RecordingPermission(self._authorizer, request.context)
+        return await self._mirrors.promotion.promote(input_message, permission)
 
     async def EditStream(
         self, input_message: cluster_pb2.EditStreamRequest, request: RpcRequest
     ) -> cluster_pb2.EditStreamResponse:
-        return await self._editor.edit(input_message)
+        permission = RecordingPermission(self._authorizer, request.context)
+        return await self._editor.edit(input_message, permission)
 
     async def PlanStreamEdit(
         self, input_message: cluster_pb2.PlanStreamEditRequest, request: RpcRequest

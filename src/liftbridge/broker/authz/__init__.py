@@ -5,6 +5,7 @@
   decides requests. `idle_rules.py` finds rules that can never apply.
 - `token_clients.py` identifies clients without certificates.
 - `authorizer.py` checks each call before its handler runs, and `audit.py` logs the decisions.
+- `recording.py` checks the subjects that a stream records besides those in a request.
 - `access.py` is the service that starts and reloads all of this.
 
 docs/reference/security.md explains why the files are not evaluated by Casbin itself.

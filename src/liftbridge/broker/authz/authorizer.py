@@ -36,6 +36,7 @@ from liftbridge.broker.authz.policy import AuthorizationPolicy, load_policy
 from liftbridge.broker.authz.rpcs import (
     PUBLISH,
     PUBLISH_TO_SUBJECT,
+    RECORD_SUBJECT,
     RPCS,
     RequiredPermission,
 )
@@ -259,11 +260,30 @@ class RpcAuthorizer:
             self._deny(client, action, resource, context.peer)
         self.audit.allowed(client, action, resource, context.peer)
 
+    def check_recording(self, context: CallContext, subject: str, *, is_numbered: bool) -> None:
+        """Raise RpcFailedError unless the client of an admitted call may record a subject.
+
+        A partition's subject `orders.1` is numbered. A rule for `orders.*` covers it, because that rule lets
+        the client record the same messages with a wildcard.
+        """
+        client = self.client_of(context)
+        policy = self._policy
+        is_allowed = policy.allows(client, subject, RECORD_SUBJECT) or (
+            is_numbered
+            and policy.allows(client, subject.rpartition(".")[0] + ".*", RECORD_SUBJECT)
+            and not policy.denies(client, subject, RECORD_SUBJECT)
+        )
+        if not (client and is_allowed):
+            self._deny(client, RECORD_SUBJECT, subject, context.peer)
+        self.audit.allowed(client, RECORD_SUBJECT, subject, context.peer)
+
     def _allows(self, client: str, check: RequiredPermission, resource: str) -> bool:
         if check.action == PUBLISH and resource in RESERVED_NAMES:
             return False
         if check.action == PUBLISH_TO_SUBJECT and belongs_to_servers(resource, self._namespace):
             return False
+        if check.implied_by and self._policy.allows(client, resource, check.implied_by):
+            return True
         return self._policy.allows(client, resource, check.action)
 
     def _deny(self, client: str, action: str, resource: str, peer: str) -> NoReturn:

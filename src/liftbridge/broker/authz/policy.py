@@ -111,6 +111,14 @@ class AuthorizationPolicy:
             return False
         return self._decide_cached((client, resource, action))
 
+    def denies(self, client: str, resource: str, action: str) -> bool:
+        """Return whether a rule with the effect `deny` matches, whatever the other rules say."""
+        if self._eft < 0:
+            return False
+        request = tuple(unicodedata.normalize("NFC", field) for field in (client, resource, action))
+        rules = self._index.get(tuple(request[index] for index in self._literal_request), ())
+        return any(rule[self._eft] == "deny" and self.matcher.matches(request, rule) for rule in rules)
+
     def _decide(self, asked: tuple[str, str, str]) -> bool:
         request = tuple(unicodedata.normalize("NFC", field) for field in asked)
         allowed = False

@@ -13,7 +13,7 @@ one is safe.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import islice
 from operator import attrgetter
@@ -46,6 +46,7 @@ class RequiredPermission:
         max_items: if `field` is a list, how many different items the handler accepts. Each is checked.
         only_with: another field of the request. The check is skipped when that field is empty.
         prefixes: if given, the resource is what follows one of them in `field`, and is otherwise empty.
+        implied_by: another action on the same resource that is sufficient.
     """
 
     action: str
@@ -56,6 +57,7 @@ class RequiredPermission:
     max_items: int = 0
     only_with: str = ""
     prefixes: tuple[str, ...] = ()
+    implied_by: str = ""
 
     def resources_of(self, message: Any) -> Sequence[str]:
         """Return the resources on which a request needs the action."""
@@ -106,7 +108,7 @@ PUBLISH_TO_SUBJECT = "PublishToSubject"
 CREATE_STREAM = "CreateStream"
 RECORD_SUBJECT = "RecordSubject"
 """The action needed for each NATS subject that a stream records, since the client can then read its messages.
-The original server has no such action."""
+The original server has no such action. `recording.py` checks the subjects that a request only implies."""
 
 
 def _group(action: str, field: str = "groupId", *, if_given: bool = False) -> RequiredPermission:
@@ -168,7 +170,10 @@ API_RPCS = {
         (RequiredPermission("FetchCursor", field="stream"), _GROUP_OF_CURSOR)
     ),
     "JoinConsumerGroup": RpcAuthorizationRule((_group("JoinConsumerGroup"),)),
-    "LeaveConsumerGroup": RpcAuthorizationRule((_group("LeaveConsumerGroup"),)),
+    # A member that could not leave would hold its partitions until it expires.
+    "LeaveConsumerGroup": RpcAuthorizationRule(
+        (replace(_group("LeaveConsumerGroup"), implied_by="JoinConsumerGroup"),)
+    ),
     "FetchConsumerGroupAssignments": RpcAuthorizationRule((_group("FetchConsumerGroupAssignments"),)),
     "ReportConsumerGroupCoordinator": RpcAuthorizationRule((_group("ReportConsumerGroupCoordinator"),)),
     # The server makes a member's calls in the client's name.

@@ -10,11 +10,13 @@ Tests: tests/system/server/test_server_mirrors.py, tests/system/server/test_serv
 from __future__ import annotations
 
 import logging
+import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from google.protobuf.message import DecodeError
 
+from liftbridge.broker.authz.recording import RecordingPermission
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.mirror_sources import MirrorSource
 from liftbridge.broker.config.partition_settings import complete_settings
@@ -37,6 +39,7 @@ from liftbridge.core.metadata.model import (
 )
 from liftbridge.core.metadata.operations import AddPartitionsOperation
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.stream_subjects import unplaced_partitions
 from liftbridge.core.metadata.validation import (
     CURSORS_STREAM,
     RESERVED_NAMES,
@@ -78,6 +81,18 @@ class _MirrorDefinition:
     settings: StreamSettings
     mirror: MirrorRecord
 
+    def unplaced_stream(self) -> StreamRecord:
+        return StreamRecord(
+            self.name,
+            self.subjects[0],
+            self.group,
+            uuid.uuid4(),
+            0,
+            self.settings,
+            unplaced_partitions(self.partitions),
+            more_subjects=self.subjects[1:],
+        )
+
 
 class MirrorCreator:
     """The handler that creates mirrors and adds partitions to them. All methods raise MetadataError."""
@@ -94,7 +109,9 @@ class MirrorCreator:
         self._sources = sources
         self._replicas = replicas
 
-    async def create(self, request: cluster_pb2.CreateMirrorRequest) -> cluster_pb2.CreateMirrorResponse:
+    async def create(
+        self, request: cluster_pb2.CreateMirrorRequest, permission: RecordingPermission
+    ) -> cluster_pb2.CreateMirrorResponse:
         """Create a mirror or, with `dry_run`, only validate the request. The source must be reachable."""
         overrides = requested_settings(request.settings)
         original = request.source_stream or request.stream
@@ -125,6 +142,7 @@ class MirrorCreator:
             _copies(stream, definition.mirror) and has_server_subject(definition.name, definition.subjects[0])
         ):
             self._check(definition)
+            await permission.check(None, definition.unplaced_stream())
             if request.dry_run:
                 return response
             stream = await self._create(definition)

@@ -25,6 +25,7 @@ from functools import partial
 
 import trio
 
+from liftbridge.broker.authz.recording import RecordingPermission
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.mirrors.creation import OLDER_SOURCE
 from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher, PartitionEnd
@@ -83,7 +84,9 @@ class MirrorPromoter:
         self._state_copier_of = state_copier_of
         self._requests.serve(COPY_STATE, self._answer_copy_state)
 
-    async def promote(self, request: cluster_pb2.PromoteMirrorRequest) -> cluster_pb2.PromoteMirrorResponse:
+    async def promote(
+        self, request: cluster_pb2.PromoteMirrorRequest, permission: RecordingPermission
+    ) -> cluster_pb2.PromoteMirrorResponse:
         """Promote a mirror. If it is already promoted, return the earlier result. Raises MetadataError."""
         await self._controller.refresh()
         stream = self._controller.state.stream(request.stream)
@@ -92,6 +95,8 @@ class MirrorPromoter:
         if not stream.promoted_at:
             if not mirror_of(stream).stopped:
                 response.warnings.extend(await self._prepare(stream, request.catch_up_ms / 1000))
+            # Recording begins now, and the source may have added subjects and partitions to the mirror.
+            await permission.check(None, self._current(stream))
             followed = (self._current(stream).mirror or mirror_of(stream)).followed
             if followed is not None and not followed.all_state:
                 response.warnings.append(OLDER_SOURCE)

@@ -1,9 +1,10 @@
 """Finds the rules that a policy lacks for the subjects of existing streams and for existing groups.
 
 No server records who created a stream, or who belongs to a group that has no members now. The rules are
-therefore derived from the policy: whoever may create a stream may record its present subjects, and whoever
-may read the streams of an idle group may use that group. A new rule is a copy of the rule that gives the
-first permission, so it keeps the role, the pattern of clients and the priority of that rule.
+therefore derived from the policy: whoever may create a stream or promote a mirror may record its present
+subjects, and whoever may read the streams of an idle group may use that group. A new rule is a copy of the
+rule that gives the first permission, so it keeps the role, the pattern of clients and the priority of that
+rule.
 
 Invariant: with the new rules, each of these clients can do what it could while subjects and groups were not
 checked, unless a rule denies it.
@@ -73,9 +74,18 @@ class MissingRules:
             self._by_resource.setdefault(rule[self._resource], []).append(rule)
         self._printed: set[Rule] = set()
 
-    def for_stream(self, name: str, subjects: Sequence[str]) -> list[str]:
-        """Return the lines with which the clients that may create a stream can still create it as it is."""
+    def for_stream(
+        self, name: str, subjects: Sequence[str], *, partitions: int = 1, is_mirror: bool = False
+    ) -> list[str]:
+        """Return the lines with which the clients that may create or promote a stream can still do that.
+
+        `partitions` is the number of partitions that have subjects of their own.
+        """
         creators = self._granting(name, CREATE_STREAM)
+        if is_mirror:
+            creators += self._granting(name, "PromoteMirror")
+        if partitions > 1:
+            subjects = [*subjects, *(f"{each}.{number}" for each in subjects for number in range(partitions))]
         return [line for subject in subjects for line in self._lines(creators, subject, (RECORD_SUBJECT,))]
 
     def for_group(

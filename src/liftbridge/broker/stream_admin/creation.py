@@ -11,16 +11,18 @@ from dataclasses import replace
 
 import trio
 
+from liftbridge.broker.authz.recording import RecordingPermission
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.broker.stream_admin.subject_check import SubjectCheck, unplaced_partitions
+from liftbridge.broker.stream_admin.subject_check import SubjectCheck
 from liftbridge.broker.stream_info.warnings import warn_about_overlap, warn_about_retention
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import StreamRecord, settings_of_request, subjects_of_request
 from liftbridge.core.metadata.operations import AddPartitionsOperation
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.stream_subjects import unplaced_partitions
 from liftbridge.core.metadata.validation import check_add_partitions, shown
 from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2, cluster_pb2
@@ -44,12 +46,14 @@ class StreamCreator:
         self._queues = queues
         self._subjects = SubjectCheck(services)
 
-    async def create(self, request: api_pb2.CreateStreamRequest) -> api_pb2.CreateStreamResponse:
+    async def create(
+        self, request: api_pb2.CreateStreamRequest, permission: RecordingPermission
+    ) -> api_pb2.CreateStreamResponse:
         if lack := self._replicas.lack_of_room(request.partitions):
             await self._controller.refresh()
             self._controller.state.check_name_is_free(request.name)  # an existing stream needs no room
             raise rpc_error(Reason.RESOURCE_EXHAUSTED, lack)
-        await self._check_subjects(request)
+        await self._check_subjects(request, permission)
         subject, *more_subjects = subjects_of_request(request)
         settings = settings_of_request(request)
         stream = await self._controller.catalog.create_stream(
@@ -73,9 +77,9 @@ class StreamCreator:
             warnings += await self._readiness.wait(stream)
         return api_pb2.CreateStreamResponse(warnings=warnings, replicated=stream.settings.is_replicated)
 
-    async def _check_subjects(self, request: api_pb2.CreateStreamRequest) -> None:
-        if request.name in self._controller.state.streams:
-            return  # programs repeat the creation at every start, and have to learn that the stream exists
+    async def _check_subjects(
+        self, request: api_pb2.CreateStreamRequest, permission: RecordingPermission
+    ) -> None:
         subjects = subjects_of_request(request)
         settings = settings_of_request(request)
         count = self._controller.catalog.check_creation(
@@ -86,6 +90,10 @@ class StreamCreator:
             settings=settings,
             is_copy=False,
         )
+        if request.name in self._controller.state.streams:
+            # Programs repeat the creation at every start, and have to learn that the stream exists.
+            await self._controller.refresh()
+            self._controller.state.check_name_is_free(request.name)
         stream = StreamRecord(
             request.name,
             subjects[0],
@@ -96,6 +104,7 @@ class StreamCreator:
             unplaced_partitions(count),
             more_subjects=tuple(subjects[1:]),
         )
+        await permission.check(None, stream)
         try:
             await self._subjects.check(None, stream)
         except MetadataError:
@@ -104,15 +113,15 @@ class StreamCreator:
             raise
 
     async def add_partitions(
-        self, request: cluster_pb2.AddPartitionsRequest
+        self, request: cluster_pb2.AddPartitionsRequest, permission: RecordingPermission
     ) -> cluster_pb2.AddPartitionsResponse:
-        warnings = await self._grow(request.stream, request.partitions)
+        warnings = await self._grow(request.stream, request.partitions, permission)
         warnings += await self._queues.order_warnings(request.stream)
         if (stream := self._controller.state.streams.get(request.stream)) is not None:
             warnings += warn_about_overlap(self._replicas, stream)
         return cluster_pb2.AddPartitionsResponse(warnings=warnings)
 
-    async def _grow(self, name: str, partitions: int) -> list[str]:
+    async def _grow(self, name: str, partitions: int, permission: RecordingPermission) -> list[str]:
         """Grow a stream to `partitions` partitions, wait until they accept messages, and return warnings."""
 
         def operation(state: ClusterState) -> AddPartitionsOperation | None:
@@ -142,7 +151,9 @@ class StreamCreator:
         await self._controller.refresh()
         if operation(self._controller.state) is not None:
             before = self._controller.state.stream(name)
-            await self._subjects.check(before, replace(before, partitions=unplaced_partitions(partitions)))
+            after = replace(before, partitions=unplaced_partitions(partitions))
+            await permission.check(before, after)
+            await self._subjects.check(before, after)
         stream = await self._controller.change(operation)
         if stream is not None:
             assert isinstance(stream, StreamRecord), stream

@@ -11,6 +11,7 @@ from functools import partial
 
 import trio
 
+from liftbridge.broker.authz.recording import RecordingPermission
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.datadir.service import StorageService
@@ -76,7 +77,9 @@ class StreamEditor:
         self.keying = StreamKeying(services)
         self._requests.serve(TRY_RETENTION, self._try_retention)
 
-    async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.EditStreamResponse:
+    async def edit(
+        self, request: cluster_pb2.EditStreamRequest, permission: RecordingPermission
+    ) -> cluster_pb2.EditStreamResponse:
         """Change the settings and subjects of a stream, and return those now in effect on this server.
 
         Waits for the leaders to subscribe to any new subjects, and warns if they do not.
@@ -98,7 +101,7 @@ class StreamEditor:
             )
 
         if added or any(name.startswith("nats_") for name in (*settings.given(), *reset)):
-            await self._check_subjects(operation)
+            await self._check_subjects(operation, permission)
         if settings.uses_private_subjects:
             await self._subscribe_privately(operation)
         stream = await (self.keying.make_keyed if settings.keyed else self._controller.change)(operation)
@@ -133,7 +136,9 @@ class StreamEditor:
             warnings += warn_about_retention(self._config, stream)
         return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
 
-    async def _check_subjects(self, edit: Callable[[ClusterState], EditStreamOperation]) -> None:
+    async def _check_subjects(
+        self, edit: Callable[[ClusterState], EditStreamOperation], permission: RecordingPermission
+    ) -> None:
         await self._controller.refresh()
         state = self._controller.state
         state.check(operation := edit(state))
@@ -144,6 +149,7 @@ class StreamEditor:
             settings=edited(stream.settings, operation.settings, operation.reset),
             more_subjects=tuple(each for each in more if each not in operation.remove_subjects),
         )
+        await permission.check(stream, after)
         await self._subjects.check(stream, after)
 
     async def _warn_about_full_disks(self, stream: StreamRecord) -> list[str]:

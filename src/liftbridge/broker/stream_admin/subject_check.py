@@ -21,17 +21,12 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.partitions.nats.plain_subjects import plain_route, private_subject
 from liftbridge.broker.partitions.replica.subscribing import unneeded_subjects
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
 NATS_TIMEOUT = 2.0
-
-
-def unplaced_partitions(count: int) -> tuple[PartitionRecord, ...]:
-    """Return partitions for a stream that is only described to `SubjectCheck`."""
-    return tuple(PartitionRecord(number, (), (), "", 0, 0) for number in range(count))
 
 
 def needed_subjects(namespace: str, stream: StreamRecord) -> dict[str, None]:

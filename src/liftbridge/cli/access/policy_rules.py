@@ -54,8 +54,11 @@ async def _print_rules(options: argparse.Namespace, client: lc.Client, output: C
     members = await _connected_members(client, set().union(*read_by.values()) & streams.keys(), output)
     for name, stream in sorted(streams.items()):
         if name not in RESERVED_NAMES:
-            about = f"stream {name}: the clients that may create it"
-            _print(output, about, rules.for_stream(name, stream.subjects))
+            is_mirror = stream.mirror is not None
+            about = f"stream {name}: the clients that may create {'or promote ' if is_mirror else ''}it"
+            partitions = 1 if await _shares_subjects(client, stream) else len(stream.partitions)
+            lines = rules.for_stream(name, stream.subjects, partitions=partitions, is_mirror=is_mirror)
+            _print(output, about, lines)
     uncertain = "the clients that may read its streams. Remove those that do not use it"
     for name, read in sorted(read_by.items()):
         found = rules.for_group(name, sorted(read), members[name], is_queue=False)
@@ -80,6 +83,14 @@ def _read(model: Path, policy: Path) -> MissingRules:
         return MissingRules(model, policy)
     except ConfigError as error:
         raise CommandError(str(error), ExitStatus.USAGE) from error
+
+
+async def _shares_subjects(client: lc.Client, stream: lc.StreamInfo) -> bool:
+    """Return whether the partitions of a stream record its subjects without a number."""
+    if len(stream.partitions) == 1 or not any("*" in each or ">" in each for each in stream.subjects):
+        return False  # a key comes only from a subject with a wildcard
+    described = await client.cluster.streams([stream.name])
+    return any(each.settings and each.settings.key_from_subject for each in described.values())
 
 
 async def _connected_members(

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from liftbridge.core.metadata.model import StreamRecord, StreamSettings
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.core.metadata.validation import MAX_PARTITIONS, check_subject_count, resolve_partitions, shown
 from liftbridge.protocol.metadata_errors import invalid
@@ -49,6 +49,11 @@ def check_subjects(subjects: Sequence[str], partitions: int, settings: StreamSet
                     f"partition {partition} records for subject {shown(other)}, so two partitions would "
                     "store the same message; leave out one of the subjects, or use one partition"
                 )
+
+
+def unplaced_partitions(count: int) -> tuple[PartitionRecord, ...]:
+    """Return partitions for a stream that is only described to check its subjects."""
+    return tuple(PartitionRecord(number, (), (), "", 0, 0) for number in range(count))
 
 
 def edited_subjects(stream: StreamRecord, added: Sequence[str], removed: Collection[str]) -> tuple[str, ...]:
