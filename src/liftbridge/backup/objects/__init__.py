@@ -8,7 +8,7 @@ expiry.py       finds the messages that expired before they were read
 upload.py       a whole backup, up to its manifest
 pruning.py      deletes what no backup needs
 erasures.py     decides which messages are erased
-scrubbing.py    removes their bytes
+redaction.py    removes their bytes
 history.py      merges the manifests of successive backups
 reading.py      chooses backups and reads them, for restores and tables
 prefetch.py     runs requests concurrently

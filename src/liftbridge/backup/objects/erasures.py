@@ -1,6 +1,6 @@
 """Decides which messages in a bucket are erased. Every read and restore of a bucket goes through it.
 
-An erasure is applied when objects are read, because `scrubbing.py` may not have removed its bytes yet. Each
+An erasure is applied when objects are read, because `redaction.py` may not have removed its bytes yet. Each
 backup adds the erasures of its streams (`core/metadata/erasures.py`) to those of the backup before, and
 stores the sum in its manifest. A reader therefore needs only the newest manifest, whichever backups it reads.
 Manifests of older versions lack the sum, and are added up on the way.
@@ -318,7 +318,7 @@ class BucketErasures:
                 )
         manifest.summary.has_all_erasures = True
 
-    # -- for scrubbing
+    # -- for redaction
 
     @property
     def has_any(self) -> bool:

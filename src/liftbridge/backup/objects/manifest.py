@@ -2,7 +2,7 @@
 
     backups/0000000007          the manifest of backup 7
     data/0000000007/<digest>    messages of one partition, which an attempt at backup 7 has sent
-    scrubbed                    the erasures whose messages are gone from the data objects (`scrubbing.py`)
+    redacted                    the erasures whose messages are gone from the data objects (`redaction.py`)
 
 All kinds of object use the block format of a backup file (`backup/file_format.py`), each with its own magic
 number. A manifest has `StoredPartition` blocks instead of messages. They list all objects that the backup
@@ -36,10 +36,10 @@ from liftbridge.util.quantities import INT64_MAX
 
 MANIFESTS = "backups"
 DATA = "data"
-SCRUBBED = "scrubbed"
+REDACTED = "redacted"
 _MANIFEST_MAGIC = b"LBMANIFE"
 _DATA_MAGIC = b"LBOBJECT"
-_SCRUBBED_MAGIC = b"LBSCRUBD"
+_REDACTED_MAGIC = b"LBREDACT"
 _MANIFEST_NAME = re.compile(rf"{MANIFESTS}/([0-9]{{10}})")
 _DATA_NAME = re.compile(rf"{DATA}/([0-9]{{10}})/[0-9a-f]{{32}}")
 # Readers ignore messages beyond the `last_offset` of an object, and no real one has this offset.
@@ -213,13 +213,13 @@ def decode_messages(
     return blocks
 
 
-def encode_scrubbed(erased: Iterable[backup_pb2.ErasedInStream]) -> bytes:
-    return _encoded(_SCRUBBED_MAGIC, (backup_pb2.Block(erased=each) for each in erased), backup_pb2.End())
+def encode_redacted(erased: Iterable[backup_pb2.ErasedInStream]) -> bytes:
+    return _encoded(_REDACTED_MAGIC, (backup_pb2.Block(erased=each) for each in erased), backup_pb2.End())
 
 
-def decode_scrubbed(store: ObjectStore, data: bytes) -> list[backup_pb2.ErasedInStream]:
-    """Parse the object `scrubbed`. Raises BackupFileError."""
-    blocks = read_blocks(io.BytesIO(data), f"{store}/{SCRUBBED}", _SCRUBBED_MAGIC)
+def decode_redacted(store: ObjectStore, data: bytes) -> list[backup_pb2.ErasedInStream]:
+    """Parse the object `redacted`. Raises BackupFileError."""
+    blocks = read_blocks(io.BytesIO(data), f"{store}/{REDACTED}", _REDACTED_MAGIC)
     return [block.erased for block in blocks if block.HasField("erased")]
 
 

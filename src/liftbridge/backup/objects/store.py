@@ -162,8 +162,8 @@ class ObjectStore:
         url = f"{self._address.scheme}://{self._address.bucket}/{quote(self._address.path)}"
         return self._call("use", lambda: from_url(url, client_options=options, retry_config=retries))
 
-    def put(self, name: str, data: bytes, *, new: bool = False) -> bool:
-        """Write an object, and return whether the bucket keeps versions of its objects.
+    def put(self, name: str, data: bytes, *, new: bool = False) -> bool | None:
+        """Write an object, and return whether the bucket keeps versions of its objects, or None if unknown.
 
         With `new`, raises ObjectExistsError if it exists.
         """
@@ -173,6 +173,8 @@ class ObjectStore:
         )
         with self._lock:
             self.sent += len(data)
+        if self._address.scheme == "gs":
+            return None  # Google Cloud Storage reports a generation in every bucket
         return result["version"] is not None
 
     def get(self, name: str, most: int | None = None) -> bytes:

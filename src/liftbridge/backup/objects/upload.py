@@ -5,7 +5,7 @@ the manifest. Of two backups with the same number, the storage lets only one cre
 
 Invariants:
 - Earlier backups stay unchanged until a newer one exists, even if this one fails.
-- A backup succeeds only if the bytes of the erased messages are gone from the objects (`scrubbing.py`).
+- A backup succeeds only if the bytes of the erased messages are gone from the objects (`redaction.py`).
 - A failed run leaves its uploaded objects in place, so that the next attempt can reuse them.
 
 Tests: tests/cli/transfer/test_object_backups.py.
@@ -28,7 +28,7 @@ from liftbridge.backup.objects.incremental import IncrementalBackup, ObjectUploa
 from liftbridge.backup.objects.leases import StorageLease
 from liftbridge.backup.objects.manifest import DATA, BackupManifest, backup_of, manifest_name
 from liftbridge.backup.objects.pruning import KeepPolicy, prune
-from liftbridge.backup.objects.scrubbing import ScrubResult, scrub
+from liftbridge.backup.objects.redaction import RedactionResult, redact
 from liftbridge.backup.objects.store import ObjectExistsError, ObjectMissingError, ObjectStore, StorageAddress
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.proto import backup_pb2
@@ -115,7 +115,7 @@ class BackupAttempt:
         missed: the number of messages that were removed or had expired before any backup read them.
         saved: the streams that were backed up completely.
         deleted: the numbers of the older backups that it has deleted.
-        scrubbed: what it has done about the bytes of erased messages.
+        redacted: what it has done about the bytes of erased messages.
     """
 
     def __init__(
@@ -127,7 +127,7 @@ class BackupAttempt:
         self.saved: list[str] = []
         self.store = store
         self.deleted: list[int] = []
-        self.scrubbed = ScrubResult()
+        self.redacted = RedactionResult()
         self._erasures = BucketErasures(store)
         self._manifest = BackupManifest()
         self._client = client
@@ -274,15 +274,20 @@ class BackupAttempt:
         """Remove the bytes of erased messages from the objects of all backups. Raises BackupError."""
         store = self.store
         try:
-            self.scrubbed = scrub(store, self._erasures, self._manifest)
+            self.redacted = redact(store, self._erasures, self._manifest)
         except BackupError as error:
             raise BackupError(
                 f"{store}#{self.summary.number} was created, but older objects may still have erased "
                 f"messages: {error}. The next backup removes them",
                 error.failure,
             ) from None
-        if self.scrubbed.in_versions:
+        if self.redacted.in_versions is not False:
+            premise = (
+                f"the bucket of {store} is versioned, so"
+                if self.redacted.in_versions
+                else f"if the bucket of {store} is versioned,"
+            )
             self._reporter.note(
-                f"the bucket of {store} is versioned, so noncurrent versions of its objects keep the erased "
-                "messages; delete those versions, or add a lifecycle rule that does"
+                f"{premise} noncurrent versions of its objects keep the erased messages; delete those "
+                "versions, or add a lifecycle rule that does"
             )

@@ -135,7 +135,7 @@ async def _to_storage(
     made = upload.summary
     store = upload.store
     deleted = upload.deleted
-    scrubbed = upload.scrubbed.objects
+    redacted = upload.redacted.objects
     where = f"{store}#{made.number}"
     output.result(
         f"{counted(made.messages, 'message')} of {counted(made.streams, 'stream')} "
@@ -143,7 +143,7 @@ async def _to_storage(
         f"sent {counted(upload.messages, 'message')}, {store.sent} bytes in "
         f"{counted(store.requests, 'request')}"
         + (f"; deleted {counted(len(deleted), 'older backup')}" if deleted else "")
-        + (f"; removed erased messages from {counted(scrubbed, 'object')}" if scrubbed else ""),
+        + (f"; removed erased messages from {counted(redacted, 'object')}" if redacted else ""),
         {
             "file": where,
             "backup": made.number,
@@ -155,8 +155,8 @@ async def _to_storage(
             "sent_bytes": store.sent,
             "requests": store.requests,
             "deleted_backups": deleted,
-            "scrubbed_objects": scrubbed,
-            "erased_in_versions": upload.scrubbed.in_versions,
+            "redacted_objects": redacted,
+            "erased_in_versions": upload.redacted.in_versions,
         },
     )
 

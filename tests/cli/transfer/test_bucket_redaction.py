@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from types import SimpleNamespace
 
 import boto3
 import pytest
@@ -18,6 +19,7 @@ from queue_support import GROUP, counted
 from s3_server import KEY_ID, SECRET, error
 
 from liftbridge.admin.errors import ExitStatus
+from liftbridge.backup.objects.store import ObjectStore, StorageAddress
 from liftbridge.client import Timestamp, sync
 
 PRIVATE = b"ann@example.org"
@@ -62,7 +64,7 @@ def test_bytes_are_gone_and_earlier_backups_have_everything_else(shared, client,
     else:
         client.cluster.delete_message(name, [0, 2])
     done = back_up(shared, url, name)
-    assert (done["scrubbed_objects"], done["erased_in_versions"], done["missed_messages"]) == (2, False, 0)
+    assert (done["redacted_objects"], done["erased_in_versions"], done["missed_messages"]) == (2, False, 0)
     assert PRIVATE not in stored_bytes(url)
     assert restored(shared, f"{url}#2") == [b"0", b"1"]
     assert values(name, url, start=begin) == [b"0", b"1", b"of eve", b"2"]
@@ -136,6 +138,13 @@ def test_dead_letter_that_only_the_bucket_has_goes_with_its_job(shared, client, 
     back_up_here(shared, url, name)
     assert PRIVATE not in stored_bytes(url)
     assert values(f"{name}.dead", f"{url}#1") == [b"another job"]
+
+
+def test_generation_of_a_google_object_does_not_mean_that_its_bucket_is_versioned(monkeypatch):
+    storage = SimpleNamespace(put=lambda *_, **__: {"version": "1700000000000000"})
+    monkeypatch.setattr(ObjectStore, "_open", lambda *_: storage)
+    stores = (ObjectStore(StorageAddress.of(f"{scheme}://bucket/logs")) for scheme in ("gs", "s3"))
+    assert [store.put("name", b"") for store in stores] == [None, True]
 
 
 @pytest.mark.parametrize("flags", [(), ("--full", "--keep", "1")])

@@ -4,15 +4,15 @@ An object that has an erased message (`erasures.py`) is replaced, under its name
 leave that message out anyway, so they get the same result from either object. No manifest changes, and a
 restore can therefore run at the same time.
 
-The object `scrubbed` lists the erasures that have been carried out. Only further ones cause any download:
+The object `redacted` lists the erasures that have been carried out. Only further ones cause any download:
 an offset that of the objects around it, and a key that of all objects that may have it.
 
 Invariants:
 - Every backup is restorable at every moment, because one request replaces an object.
-- `scrubbed` is written last, so the next backup completes a run that was interrupted or has failed.
+- `redacted` is written last, so the next backup completes a run that was interrupted or has failed.
 - A message is removed only if it is erased for every backup that needs its object.
 
-Tests: tests/cli/transfer/test_bucket_scrubbing.py.
+Tests: tests/cli/transfer/test_bucket_redaction.py.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from liftbridge.backup.file_format import BackupFileError
 from liftbridge.backup.objects.erasures import BucketErasures, ErasedMessageFilter
 from liftbridge.backup.objects.manifest import (
     DATA,
-    SCRUBBED,
+    REDACTED,
     BackupManifest,
     backup_of,
-    decode_scrubbed,
+    decode_redacted,
+    encode_redacted,
     encode_remaining,
-    encode_scrubbed,
     numbers,
     read_messages,
 )
@@ -49,16 +49,17 @@ _CONCURRENT_BYTES = 16 << 20
 _MAX_EXPANSION = 8
 
 
-class ScrubResult(NamedTuple):
+class RedactionResult(NamedTuple):
     """What a backup has done about new erasures.
 
     Attributes:
         objects: the number of objects that were replaced.
         in_versions: whether the bucket keeps former versions of objects, which may have erased messages.
+            None if the storage does not tell.
     """
 
     objects: int = 0
-    in_versions: bool = False
+    in_versions: bool | None = False
 
 
 class _Suspect(NamedTuple):
@@ -69,13 +70,13 @@ class _Suspect(NamedTuple):
     erased: ErasedMessageFilter | None
 
 
-def scrub(store: ObjectStore, erasures: BucketErasures, newest: BackupManifest) -> ScrubResult:
+def redact(store: ObjectStore, erasures: BucketErasures, newest: BackupManifest) -> RedactionResult:
     """Remove what the newest backup lists as erased, which `erasures` has recorded. Raises BackupError."""
     if not erasures.has_any:
-        return ScrubResult()
-    new = erasures.except_for(_scrubbed(store))
+        return RedactionResult()
+    new = erasures.except_for(_redacted(store))
     if not new.has_any:
-        return ScrubResult()
+        return RedactionResult()
 
     damaged = list[str]()
 
@@ -95,14 +96,14 @@ def scrub(store: ObjectStore, erasures: BucketErasures, newest: BackupManifest) 
     count = sum(result.result() for _, result in replaced)
     if damaged:
         raise BackupError(f"{store}/{min(damaged)} is damaged and cannot be searched, so delete it")
-    is_versioned = store.put(SCRUBBED, encode_scrubbed(newest.erased))
+    is_versioned = store.put(REDACTED, encode_redacted(newest.erased))
     # The versions also keep objects that `--keep` has deleted, so they matter even if none was replaced.
-    return ScrubResult(count, is_versioned and (count > 0 or newest.summary.number > 1))
+    return RedactionResult(count, (count > 0 or newest.summary.number > 1) and is_versioned)
 
 
-def _scrubbed(store: ObjectStore) -> list[backup_pb2.ErasedInStream]:
+def _redacted(store: ObjectStore) -> list[backup_pb2.ErasedInStream]:
     try:
-        return decode_scrubbed(store, store.get(SCRUBBED))
+        return decode_redacted(store, store.get(REDACTED))
     except (ObjectMissingError, BackupFileError):
         return []  # all erasures are carried out again, which does no harm
 
