@@ -1,5 +1,7 @@
 """An erasure through a plain `DeleteMessages` call reaches the dead letters, or says that it has not."""
 
+from unittest import mock
+
 import pytest
 import trio
 from virtual_cluster.calls import all_values, create, poll, reassign, rpc, send, wait_moved
@@ -7,6 +9,8 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, files_with, form_quiet, start, stop, wait_isr
 from virtual_cluster.steps import STREAM
 from virtual_cluster.workers import wait_figures, worker_at
+
+from liftbridge.broker.erasure import letters
 
 DEAD = f"{STREAM}.dead"
 SECRET = b"ann@example.org"
@@ -48,6 +52,25 @@ async def test_call_erases_the_dead_letter_and_no_other(cluster, erased):
     done = await rpc("s1", "DeleteMessages", stream=STREAM, **REQUESTS[erased])
     assert (list(done.pending), list(done.dead_letters.offsets)) == ([], [1])
     assert (holders(cluster), await all_values("s3", DEAD)) == ([], [b"other"])
+
+
+@scenario
+async def test_partitions_share_one_search_for_the_letters_of_a_key(cluster):
+    await form_with_jobs(cluster)
+    await reject(1)
+    await rpc("s1", "AddPartitions", stream=STREAM, partitions=4)
+    matching, read = letters._matching, []
+
+    def noted(log, only, first, end):
+        read.extend(range(first, end))
+        return matching(log, only, first, end)
+
+    found = []
+    with mock.patch.object(letters, "_matching", noted):
+        for number in 1, 2, 0, 3, 0:
+            done = await rpc("s1", "DeleteMessages", stream=STREAM, partition=number, key=b"ann")
+            found.append(list(done.dead_letters.offsets))
+    assert (found, read.count(0), holders(cluster)) == ([[], [], [1], [], []], 1, [])
 
 
 @EITHER

@@ -5,13 +5,15 @@ Invariant: a server applies the metadata that the sender has before it answers.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import islice
 
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.erasure.letters import find_letters
+from liftbridge.broker.erasure.letters import KeyLetterSearch, find_letters
 from liftbridge.broker.partitions.maintenance.erased_keys import (
     emptied_keys,
     erased_key,
@@ -40,6 +42,8 @@ FIND_LETTERS = PeerRequest(
 )
 # How long a call waits for the replicas to finish erasing. A client repeats the call to wait longer.
 ERASE_TIMEOUT = 2.0
+# For how many keys the search for dead letters is kept, so that the next partition continues it.
+_KEPT_SEARCHES = 64
 
 
 class ErasureRequestHandler:
@@ -49,6 +53,7 @@ class ErasureRequestHandler:
         self._controller = services[ClusterService].controller
         self._replicas = services[PartitionService].replicas
         self._eraser = services[MaintenanceService].eraser
+        self._key_search = lru_cache(_KEPT_SEARCHES)(lambda *_identity: KeyLetterSearch())
         requests = services[ClusterService].cluster.requests
         requests.serve(FIND_KEY, self._answer_key)
         requests.serve(FIND_LETTERS, self._answer_letters)
@@ -121,9 +126,17 @@ class ErasureRequestHandler:
         if partition is None or (role := partition.leader_role) is None or not partition.established:
             return cluster_pb2.ErasedDeadLetters(problem="their leader has changed")
         try:
-            found = await trio.to_thread.run_sync(
-                find_letters, partition.log, partition.stream, stream, question
-            )
+            if question.key:
+                digest = hashlib.sha256(question.key).digest()  # an erased key must not stay in memory
+                search = self._key_search(partition.stream.stream_id, partition.metadata.leader_epoch, digest)
+                async with search.lock:
+                    found = await trio.to_thread.run_sync(
+                        search.find, partition.log, question.key, question.partition
+                    )
+            else:
+                found = await trio.to_thread.run_sync(
+                    find_letters, partition.log, partition.stream, stream, question
+                )
         except (OSError, LogError) as error:
             return cluster_pb2.ErasedDeadLetters(problem=f"their log cannot be read: {error}")
         if found.offsets and not await _wait_committed(partition, found.offsets[-1]):

@@ -13,8 +13,11 @@ Tests: tests/virtual/test_virtual_erased_letters.py, tests/cli/transfer/test_era
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import cached_property
+
+import trio
 
 from liftbridge._log import ErasedKeys, RecordFilter
 from liftbridge.broker.partitions.reading.decoding import messages_in
@@ -71,26 +74,48 @@ def without_erased_jobs(stream: StreamRecord, letters: Iterable[api_pb2.Message]
     return kept
 
 
+class KeyLetterSearch:
+    """The search for the dead letters of one key, which the erasures in all partitions of the jobs share.
+
+    It reads each part of the log once. It is valid only during one leadership, since another leader may give
+    the same offsets to other letters.
+
+    Attributes:
+        lock: to be held during `find`.
+    """
+
+    def __init__(self) -> None:
+        self.lock = trio.Lock()
+        self._end = 0
+        self._offsets = defaultdict[int, set[int]](set)
+
+    def find(self, log: Log, key: bytes, partition: int) -> cluster_pb2.ErasedDeadLetters:
+        """Return the letters of the key's jobs in a partition. Blocks and raises like `find_letters`."""
+        only, end = RecordFilter(keys=[key]), log.next_offset
+        for letter in _matching(log, only, self._end, end):
+            self._offsets[origin_of(letter.headers).partition].add(letter.offset)
+        self._end = end
+        # Those that an earlier call has found may have been erased since.
+        left = [at for at in sorted(self._offsets[partition]) if list(_matching(log, only, at, at + 1))]
+        return cluster_pb2.ErasedDeadLetters(offsets=left)
+
+
 def find_letters(
     log: Log, dead: StreamRecord, stream: StreamRecord, question: internal_pb2.ErasureQuestion
 ) -> cluster_pb2.ErasedDeadLetters:
-    """Search the log of `dead` for the copies of a key or of offsets that were erased in `stream`.
+    """Search the log of `dead` for the copies of offsets that were erased in `stream`.
 
     This includes purged and uncommitted letters, because the files have them. Blocks, and raises OSError and
     LogError.
     """
     found = cluster_pb2.ErasedDeadLetters()
     headers = [(_PARTITION.encode(), b"%d" % question.partition)]
-    if question.key:
-        only = RecordFilter(keys=[question.key], headers=headers)
-        found.offsets.extend(letter.offset for letter in _matching(log, only))
-        return found
     asked = set(question.offsets)
     # An offset takes the older messages of its key along if the record has an entry of `keys` for it.
     if len(asked) == 1 and not stream.partitions[question.partition].erasures.keys:
         headers.append((_OFFSET.encode(), b"%d" % question.offsets[0]))
     erased = _ErasedJobs(stream, question.partition)
-    for letter in _matching(log, RecordFilter(headers=headers)):
+    for letter in _matching(log, RecordFilter(headers=headers), 0, log.next_offset):
         if not erased.has(job := origin_of(letter.headers), letter.key):
             continue
         if max(dead.creation_ns, job.timestamp) >= stream.creation_ns or erased.was_restored(job):
@@ -100,8 +125,8 @@ def find_letters(
     return found
 
 
-def _matching(log: Log, only: RecordFilter) -> Iterator[api_pb2.Message]:
-    offset, end = log.start_offset, log.next_offset
+def _matching(log: Log, only: RecordFilter, first: int, end: int) -> Iterator[api_pb2.Message]:
+    offset = max(first, log.start_offset)
     while offset < min(end, log.next_offset):
         frames, offset = log.reader.read_frames(offset, end, b"", READ_BYTES, False, only)
         yield from messages_in(frames)

@@ -193,8 +193,11 @@ class ClusterErasureMixin(ClusterMixinBase):
         deadline: float,
         timeout: float | None,
     ) -> Erasure:
+        # Offsets would make the server search the dead letters again. Without any, it reports on all
+        # erasures of the partition and of the dead letters.
+        asked = () if first.dead_letters.stream else offsets
         request = cluster_pb2.DeleteMessagesRequest(
-            stream=stream, stream_id=first.stream_id, partition=first.partition, offsets=offsets
+            stream=stream, stream_id=first.stream_id, partition=first.partition, offsets=asked
         )
         last = first
         # No delay is needed here, because the server waits for the replicas before it responds.
