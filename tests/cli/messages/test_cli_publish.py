@@ -9,10 +9,14 @@ import time
 import pytest
 from calls import NatsClient, create, fresh, partition_metadata, publish, read, read_all, until
 from cli_support import NOBODY, cli, client_options, line_of, on_terminal, started
-from harness import freeze
+from harness import Server, freeze
+from ports import free_port
 from rounds import soak
+from secured import Files
+from servers import NO_FAILOVER, Servers
 
 from liftbridge.admin.publishing.input_formats import MessageDefaults, separator_variants
+from liftbridge.client import sync
 
 pytestmark = pytest.mark.quick
 
@@ -62,6 +66,20 @@ def test_subject_without_stream_is_reported(shared):
     done = cli(shared, "publish", "nobody.listens", "x", prepare=SHORT_ACK_TIMEOUT, status=7)
     assert "no stream records the subject" in done.err
     assert cli(shared, "publish", "nobody.listens", "x", "--ack", "none").err == ""
+
+
+def test_message_that_lacks_an_ack_for_want_of_followers_may_be_stored(tmp_path):
+    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
+        with sync.connect(servers[0].address) as client:
+            client.create_stream("orders", "shop.*", replication_factor=3)
+            client.publish("orders", b"first")
+            leader_id = client.stream("orders").partitions[0].leader
+        (leader,) = (server for server in servers.all if server.server_id == leader_id)
+        for server in servers.all:
+            if server is not leader:
+                server.kill()
+        done = cli(leader, "publish", "shop.eu", stdin=b"x\n", prepare=SHORT_ACK_TIMEOUT, status=8)
+    assert "may have been stored in stream 'orders'" in done.err and "1 perhaps stored" in done.err
 
 
 def test_unknown_stream_is_reported_with_status_3(shared):
@@ -402,6 +420,15 @@ def test_nats_flag_publishes_plain_messages(shared, stubs):
         "is this the NATS server?"
         in cli(None, "publish", name, "x", "--nats", f"nats://{NOBODY}", status=5).err
     )
+
+
+def test_nats_that_needs_a_login_is_reported_as_such(tmp_path):
+    files = Files(tmp_path / "files")
+    files.write_policy("p, joe, *, FetchMetadata")
+    config = files.config(nats_embedded=True, nats_embedded_listen=free_port())
+    with Server(tmp_path / "server", config, embedded=False) as server:
+        done = cli(None, "publish", "s", "x", "--nats", server.nats_url, status=6)
+    assert "--nats-creds" in done.err and "is this the NATS server" not in done.err
 
 
 def test_progress_is_shown_on_a_terminal(shared, stubs, tmp_path):

@@ -81,6 +81,15 @@ def test_edit_asks_before_delayed_jobs_become_too_old(shared):
     assert (status, "removes them before they are due" in shown) == (1, True)
 
 
+def test_purge_names_the_partitions_that_an_offset_applies_to(shared, stubs):
+    name = create(stubs, partitions=3)
+    for partition in 0, 2:
+        publish_many(stubs, name, [b"x"] * 3, partition=partition, ackPolicy=api_pb2.ALL)
+    status, shown = on_terminal(shared, "stream", "purge", name, "--before", "2", typed=b"y\n")
+    assert status == 0 and "Offset 2 applies to every partition" in shown
+    assert "Remove them from partitions 0, 2?" in shown and "partition 2: 2 offsets are removed" in shown
+
+
 def test_purge_keeps_what_arrives_during_the_question(shared, stubs):
     name = fill(stubs, create(stubs))
     command = ("stream", "purge", name, "--all")

@@ -20,6 +20,10 @@ from liftbridge.net.nats.credentials import read_login
 
 CONNECT_TIMEOUT = 5
 FLUSH_TIMEOUT = 30
+_LOGIN_ADVICE = (
+    "give a valid NATS login with --nats-creds, or publish without --nats. The embedded NATS server of a "
+    "Liftbridge server that needs a login admits nobody else until a NATS login is configured"
+)
 
 
 async def publish(
@@ -49,12 +53,16 @@ async def _in_loop(loop: asyncio.AbstractEventLoop, url: str, work: Any) -> Any:
     except CommandError as error:
         raise CommandError(f"{url}: {error}", error.status) from error
     except (OSError, nats.errors.Error, asyncio.TimeoutError, ValueError) as error:
-        status = (
-            ExitStatus.DENIED if isinstance(error, nats.errors.AuthorizationError) else ExitStatus.UNAVAILABLE
-        )
-        if isinstance(error, (nats.errors.BadSubjectError, ValueError)):
+        status, advice = ExitStatus.UNAVAILABLE, "is this the NATS server?"
+        # While it connects, nats-py raises its base class with the server's text.
+        if (
+            isinstance(error, nats.errors.AuthorizationError)
+            or "authorization violation" in str(error).lower()
+        ):
+            status, advice = ExitStatus.DENIED, _LOGIN_ADVICE
+        elif isinstance(error, (nats.errors.BadSubjectError, ValueError)):
             status = ExitStatus.FAILED
-        text = f"cannot publish through {url}: {error or type(error).__name__}; is this the NATS server?"
+        text = f"cannot publish through {url}: {error or type(error).__name__}; {advice}"
         raise CommandError(text, status) from error
 
 

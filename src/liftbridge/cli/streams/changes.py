@@ -25,6 +25,7 @@ from liftbridge.cli.streams.settings import EDITABLE, add_settings, settings_doc
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 
 _NAMES = [name.replace("_", "-") for name in EDITABLE]
+_MAX_NAMED_PARTITIONS = 20
 
 
 def add_edit(parser: argparse.ArgumentParser) -> None:
@@ -53,7 +54,7 @@ def add_edit(parser: argparse.ArgumentParser) -> None:
 
 def _ask(options: argparse.Namespace, removal: Removal, question: str, done: str) -> int | None:
     """Show a removal and ask. Return None to proceed, or an exit status."""
-    return confirm(options, "\n".join(map(plain, [*removal.sentences(), question])), done)
+    return confirm(options, "\n".join(map(plain, [*removal.sentences(), *question.splitlines()])), done)
 
 
 def _requested_changes(options: argparse.Namespace) -> tuple[dict[str, Any], list[str]]:
@@ -133,7 +134,7 @@ def add_purge(parser: argparse.ArgumentParser) -> None:
         "--before",
         type=argument(purge_limit),
         metavar="OFFSET|TIME",
-        help="remove the messages before this offset or time, such as '7d ago'",
+        help="remove the messages before this offset or time, such as '7d ago', in each selected partition",
     )
     limit.add_argument("--all", action="store_true", help="remove all messages")
     parser.add_argument("--dry-run", action="store_true", help="only show what would be removed")
@@ -156,7 +157,21 @@ def purge_command(options: argparse.Namespace) -> int:
 
     if (status := run(options, plan, short=True)) or not plans[0].removal.needs_consent:
         return status
-    return _ask(options, plans[0].removal, "Remove them?", "removed") or run(options, purge, short=True)
+    question = _purge_question(options, plans[0])
+    return _ask(options, plans[0].removal, question, "removed") or run(options, purge, short=True)
+
+
+def _purge_question(options: argparse.Namespace, plan: PurgePlan) -> str:
+    """Return the question, which names the partitions, because an offset applies to each of them."""
+    if len(plan.partitions) == 1:
+        return "Remove them?"
+    numbers = [str(each.partition) for each in plan.partitions if each.removed]
+    more = len(numbers) - _MAX_NAMED_PARTITIONS
+    named = ", ".join(numbers[:_MAX_NAMED_PARTITIONS]) + (f" and {more:,} more" if more > 0 else "")
+    question = f"Remove them from partition{'s' if numbers[1:] else ''} {named}?"
+    if isinstance(options.before, int) and not options.partition:
+        return f"Offset {options.before} applies to every partition; --partition selects one.\n{question}"
+    return question
 
 
 async def _purge(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:

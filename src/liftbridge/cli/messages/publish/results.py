@@ -84,7 +84,8 @@ class PublishResultCounter:
     def failed(self, number: int, error: Exception) -> None:
         """Count a message that was refused or whose outcome is unknown."""
         self.first_failure = self.first_failure or (number, error)
-        if isinstance(error, lc.UnknownOutcomeError):
+        is_unknown = isinstance(error, CommandError) and error.status is ExitStatus.UNKNOWN_OUTCOME
+        if is_unknown or isinstance(error, lc.UnknownOutcomeError):
             self.unknown += 1
         else:
             self.refused += 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+from collections.abc import Iterator
 from contextlib import aclosing
 from typing import TYPE_CHECKING
 
@@ -12,6 +13,7 @@ from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.messages.publish.inputs import ack_policy, input_batches
 from liftbridge.cli.messages.publish.results import PublishResultCounter, missing_key_note
+from liftbridge.protocol.subjects import matches
 
 if TYPE_CHECKING:
     from liftbridge.client import Ack
@@ -44,8 +46,7 @@ async def publish_to_subject(options: argparse.Namespace, client: lc.Client, out
     except lc.LiftbridgeError as error:
         number = tally.stored + tally.unacked + 1
         if isinstance(error, lc.DeadlineExceededError):
-            text = await _explain_missing_ack(client, options.name)
-            tally.failed(number, CommandError(text, ExitStatus.TIMED_OUT))
+            tally.failed(number, await _explain_missing_ack(client, options.name))
         else:
             tally.failed(number, error)
     except CommandError as error:
@@ -61,16 +62,39 @@ async def _warn_of_missing_key(client: lc.Client, stream: str, subject: str, out
             output.note(missing_key_note(stream))
 
 
-async def _explain_missing_ack(client: lc.Client, subject: str) -> str:
-    """Return the likely reason why a message published to a subject got no ack."""
-    with contextlib.suppress(lc.RpcError):
-        stream = await client.stream(subject)
-        if subject not in stream.subjects:
-            return (
-                f"no ack came: {subject!r} is the name of a stream, which records the subject "
-                f"{' and '.join(map(repr, stream.subjects))}; publish on that, or to the stream with --stream"
-            )
-    return (
-        f"no ack came for the message published on {subject!r}; perhaps no stream records the subject "
-        "(`liftbridge stream list`), or the stream that records it is paused or read-only"
-    )
+async def _explain_missing_ack(client: lc.Client, subject: str) -> CommandError:
+    """Return the error for a message that got no ack, which says whether a stream may have stored it."""
+    missing = f"no ack came for the message published on {subject!r}"
+    unknown = "read the end of the stream before sending it again, and see `liftbridge cluster status`"
+    try:
+        streams = (await client.metadata()).streams
+    except lc.RpcError:
+        text = f"{missing}; if a stream records the subject, it may have been stored, so {unknown}"
+        return CommandError(text, ExitStatus.UNKNOWN_OUTCOME)
+    recorders = [(name, each) for name, stream in streams.items() for each in _recorders(stream, subject)]
+    for name, partition in recorders:
+        if not (partition.paused or partition.readonly):
+            text = f"{missing}, but it may have been stored in stream {name!r}; {unknown}"
+            return CommandError(text, ExitStatus.UNKNOWN_OUTCOME)
+    if recorders:
+        text = f"{missing}: stream {recorders[0][0]!r} records the subject, but is paused or read-only"
+    elif subject in streams:
+        recorded = " and ".join(map(repr, streams[subject].subjects))
+        text = (
+            f"no ack came: {subject!r} is the name of a stream, which records the subject {recorded}; "
+            "publish on that, or to the stream with --stream"
+        )
+    else:
+        text = f"{missing}: no stream records the subject (`liftbridge stream list`)"
+    return CommandError(text, ExitStatus.TIMED_OUT)
+
+
+def _recorders(stream: lc.StreamInfo, subject: str) -> Iterator[lc.PartitionInfo]:
+    """Yield the partitions of a stream that may record a subject, by their number or without it."""
+    tokens = subject.split(".")
+    for pattern in (each.split(".") for each in stream.subjects):
+        for number, partition in stream.partitions.items():
+            # A keyed stream may choose any partition for a message on its own subject.
+            is_own = (number == 0 or stream.keyed) and matches(pattern, tokens)
+            if is_own or (len(stream.partitions) > 1 and matches([*pattern, str(number)], tokens)):
+                yield partition
