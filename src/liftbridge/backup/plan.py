@@ -346,7 +346,9 @@ class RestorePlanner:
                 f"{','.join(before)} it records what {description.name} did"
             )
         if settings_in_effect(description).encryption and planned.overrides.encryption is False:
-            self._reporter.note(f"stream {description.name} was encrypted, and {planned.name} is not")
+            self._reporter.note(
+                f"stream {planned.name} is stored as plain text, although its source was encrypted"
+            )
 
 
 def _has_letters_of(dead: ExportedStream | None, parent: ExportedStream | None) -> bool:

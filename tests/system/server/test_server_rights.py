@@ -14,7 +14,7 @@ from calls import (
     take,
     until,
 )
-from harness import Server
+from harness import Server, run_command
 from secured import MODEL, Files
 
 from liftbridge.client import PermissionDeniedError, sync
@@ -140,6 +140,12 @@ def test_member_ends_when_its_heartbeat_is_denied(files, server, admin):
         with pytest.raises(PermissionDeniedError, match="FetchConsumerGroupAssignments"):
             with client.consumer(fresh(), streams=[stream]) as messages:
                 next(messages)
+    pair = files.ca.issue_cert("deaf@example.org", common_name="deaf")
+    files.put("deaf.pem", pair.private_key_and_cert_chain_pem.bytes())
+    (files.directory / "deaf.pem").chmod(0o600)
+    login = f"--tls-ca={files.directory / 'ca.pem'}", f"--tls-cert={files.directory / 'deaf.pem'}"
+    done = run_command("subscribe", stream, "--group", fresh(), "--server", server.address, *login)
+    assert (done.status, "FetchConsumerGroupAssignments" in done.err) == (6, True), done
 
 
 def test_cursors_require_only_their_own_right(files, server, admin):

@@ -273,3 +273,14 @@ def test_tokens_without_tls_are_accepted_only_on_loopback(tmp_path, monkeypatch)
         other.wait_log("tls.client.authz.tokens without TLS would let tokens cross the network")
     finally:
         other.close()
+
+
+def test_server_without_tls_does_not_ask_for_a_certificate(tmp_path):
+    files = Files(tmp_path / "files")
+    files.write_policy("p, joe, *, FetchMetadata")
+    files.add_token("joe")
+    paths = {"model": files.model, "policy": files.policy, "tokens": files.tokens}
+    config = {f"tls.client.authz.{name}": str(path) for name, path in paths.items()}
+    with Server(tmp_path / "server", config | {"tls.client.authz.enabled": True}) as server:
+        done = run_command("stream", "list", "--server", server.address)
+    assert (done.status, "needs a token" in done.err, "client certificate" in done.err) == (6, True, False)

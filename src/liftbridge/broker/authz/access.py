@@ -139,7 +139,7 @@ class AccessControlService(BaseServerService):
         refused = {} if self.authorizer is None else dict(self.authorizer.refused)
         if self.certificates.refusal:
             refused["certificate"] = self.certificates.refusal
-        until_then = "correct the file; until then the old one is in force"
+        until_then = "the old one stays in force until the file is corrected"
         for what, reason in refused.items():
             yield ServerProblem(f"{what}_refused", f"the new {what} cannot be used: {reason}", until_then)
 
@@ -169,6 +169,7 @@ def _authorizer(config: ServerConfig) -> RpcAuthorizer | None:
             audit=AuditLog(allowed, tls.client_authz_audit_max_rate),
             namespace=config.clustering.namespace,
             tokens=None if file is None else TokenAuthenticator(file),
+            has_certificates=tls.enabled and tls.client_auth_enabled,
         )
     except (AuthzFileError, TokenFileError) as error:
         raise ConfigError(f"authorization cannot be switched on: {error}") from None

@@ -79,6 +79,7 @@ class RpcAuthorizer:
     Args:
         namespace: the cluster's namespace, whose subjects are reserved for the servers.
         tokens: the authenticator for tokens, or None if only certificates identify clients.
+        has_certificates: whether clients can identify themselves with certificates.
     """
 
     def __init__(
@@ -89,11 +90,13 @@ class RpcAuthorizer:
         audit: AuditLog,
         namespace: str = "",
         tokens: TokenAuthenticator | None = None,
+        has_certificates: bool = True,
     ) -> None:
         self._files = (model, policy)
         self.audit = audit
         self._namespace = namespace
         self._tokens = tokens
+        self._has_certificates = has_certificates
         self.changed: Callable[[], None] = lambda: None
         """Called after a change of the policy."""
         self._running: set[_AuthorizedCall] = set()
@@ -184,7 +187,9 @@ class RpcAuthorizer:
         try:
             name = self._tokens.identify(context)
             if name is None and context.peer_certificate is None:
-                text = f"this server needs a token in the metadata `{HEADER}`, or a client certificate"
+                text = f"this server needs a token in the metadata `{HEADER}`"
+                if self._has_certificates:
+                    text += ", or a client certificate"
                 raise rpc_error(Reason.UNAUTHENTICATED, text)
         except RpcFailedError as error:
             self.audit.denied("", action, resource, context.peer, error.status.status_message)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from liftbridge.client.arrow.columns import RAW_VALUE, TableColumnSpec, schema_of
@@ -65,20 +66,46 @@ def is_kept_raw(misfit: ColumnTypeMismatch, columns: Collection[str]) -> bool:
     return misfit.name == NO_OBJECT and RAW_VALUE in columns
 
 
-def refusal_text(misfit: ColumnTypeMismatch, document: TableColumnSpec | None, *, inferred: bool) -> str:
+def field_without_column(values: Iterable[bytes], document: TableColumnSpec) -> str:
+    """Return the path of the first field in JSON values that `document` has no column for, or ""."""
+    for value in values:
+        with suppress(ValueError, RecursionError):
+            if path := next(_unknown_fields(json.loads(value), document, ""), ""):
+                return path.removeprefix(".")
+    return ""
+
+
+def _unknown_fields(value: object, column: TableColumnSpec, path: str) -> Iterator[str]:
+    if column.kind == "list" and isinstance(value, list):
+        for item in value:
+            yield from _unknown_fields(item, column.children[0], f"{path}[]")
+    elif column.kind == "struct" and isinstance(value, dict):
+        children = {each.field: each for each in column.children}
+        for name, item in value.items():
+            if name in children:
+                yield from _unknown_fields(item, children[name], f"{path}.{name}")
+            else:
+                yield f"{path}.{name}"
+
+
+def refusal_text(
+    misfit: ColumnTypeMismatch, document: TableColumnSpec | None, *, inferred: bool, field: str
+) -> str:
     """Say why a query fails, and with which arguments of `Client.table` it would not.
 
-    `document` is the current type of the JSON values, or None if they are not parsed.
+    `document` is the current type of the JSON values, or None if they are not parsed. `field` is the first
+    field without a column, if it is known.
     """
     if misfit.name == NO_OBJECT:
         problem, advice = "is not a JSON object", f'add "{RAW_VALUE}" to columns= to get such values'
     elif document is not None and misfit.source in ("field", "document"):
         schema = json.dumps(schema_of(document), ensure_ascii=False)
-        shown = schema if len(schema) <= _MAX_SCHEMA_LENGTH else '{"name": "type", ...}'
+        current = f" (the current schema is {schema})" if len(schema) <= _MAX_SCHEMA_LENGTH else ""
         problem = f"has a value that does not fit column {misfit.name!r}"
-        advice = f'pass schema={shown} with a wider type for it, such as "float" or "json"'
+        advice = f'pass schema= with a wider type for it, such as "float" or "json"{current}'
         if misfit.name == OTHER_FIELDS:
-            problem, advice = "has a field for which there is no column", f"pass schema={shown} and add it"
+            problem = f"has a field{f' {field!r}' if field else ''} for which there is no column"
+            advice = f"pass schema= with that field{current}"
         if inferred:
             advice = f"call the table's `widen()` to infer the columns from all rows, or {advice}"
         if misfit.source == "document":

@@ -33,7 +33,13 @@ from liftbridge.client.arrow.columns import (
 )
 from liftbridge.client.arrow.compiled import ArrowBatchBuilder, FilterRules, close_streams, stream_capsule
 from liftbridge.client.arrow.inference import JsonTypeInferrer
-from liftbridge.client.arrow.misfits import ColumnTypeMismatch, is_kept_raw, misfits_of, refusal_text
+from liftbridge.client.arrow.misfits import (
+    ColumnTypeMismatch,
+    field_without_column,
+    is_kept_raw,
+    misfits_of,
+    refusal_text,
+)
 from liftbridge.client.arrow.query import TableQuery
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.values import Gap
@@ -286,14 +292,23 @@ class Table:
         wants_all = self._shape is not None and (self._query.columns is None or has_structs(self._columns))
         return misfits_of(rows, self._columns, wants_all_fields=wants_all)
 
-    def _report_misfits(self, rows: ArrowBatchBuilder) -> None:
+    def _field_without_column(self, chunk: MessageChunk) -> str:
+        document = self._document()
+        if document is None or self._shape is None:
+            return ""
+        values = self._filtered(self._rows([]), chunk).values(chunk.frames, sys.maxsize)
+        return field_without_column(values, document)
+
+    def _report_misfits(self, rows: ArrowBatchBuilder, field: str | None) -> None:
         """Raise if the scan has found values of the wrong type, unless the program accepts them."""
         query = self._query
         for misfit in self._misfits_in(rows):
             if self.on_misfit is not None:
                 self.on_misfit(misfit)
             elif not (query.allow_nulls or is_kept_raw(misfit, query.columns or ())):
-                text = refusal_text(misfit, self._document(), inferred=self._shape is not None)
+                text = refusal_text(
+                    misfit, self._document(), inferred=self._shape is not None, field=field or ""
+                )
                 raise TableError(f"stream {query.stream!r}: {text}")
 
     def _count_misfits(self, rows: ArrowBatchBuilder) -> None:
@@ -329,6 +344,7 @@ class _TableScan:
         table = self._table
         rows = self.rows
         missing = 0
+        late_field: str | None = None  # the builder only counts such fields
         uncovered = list[UncoveredPeriod]()
         due = time.monotonic() + BATCH_SECONDS
         try:
@@ -346,8 +362,10 @@ class _TableScan:
                     rest = memoryview(chunk.frames)
                     while rest or time.monotonic() >= due:
                         rest = rest[table._filtered(rows, chunk).add(chunk.partition, rest) :]
+                        if late_field is None and rows.other_fields[0]:
+                            late_field = table._field_without_column(chunk)
                         if rows.full or time.monotonic() >= due:
-                            table._report_misfits(rows)
+                            table._report_misfits(rows, late_field)
                             yield True
                             due = time.monotonic() + BATCH_SECONDS
                     if table.on_progress is not None:
@@ -355,7 +373,7 @@ class _TableScan:
         finally:
             table._report_uncovered(uncovered)
             table._count_misfits(rows)
-        table._report_misfits(rows)
+        table._report_misfits(rows, late_field)
         if len(rows):
             yield True
 
