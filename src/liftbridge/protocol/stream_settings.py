@@ -186,7 +186,7 @@ class StreamSettings:
         "switch",
         "Keep each key in one partition, and index it",
         "keep each key in one partition and index it, for conditional appends and the history of a key; "
-        "messages have no age limit unless one is given",
+        "the server's age limit does not apply",
         level=FeatureLevel.KEYED_STREAMS,
     )
     key_from_subject: int | None = _setting(

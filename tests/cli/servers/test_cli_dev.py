@@ -43,7 +43,7 @@ def test_single_server_grows_to_three_and_restarts(tmp_path):
         assert [name for name, _, _ in servers] == ["server1", "server2", "server3"]
         for _, address, _ in servers:
             assert cli(address, "subscribe", "greetings", "--until-end").out.endswith("Good morning\n")
-        assert "--replication-factor 3 --min-isr 2" in running.printed and "--ack all" in running.printed
+        assert "--replication-factor" not in running.printed and "--ack" not in running.printed
         cli(servers[0][1], "stream", "create", "copies", "--replication-factor", "3")
         os.kill(int(servers[1][2]), signal.SIGKILL)
         running.wait("server2 has exited and will be restarted")

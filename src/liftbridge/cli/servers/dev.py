@@ -186,7 +186,7 @@ liftbridge is up, {len(members)} servers of one cluster
 
 Try, in another terminal:
     {liftbridge} stream create greetings --subject hello.world{server}
-    {liftbridge} publish hello.world 'Good morning' --ack all{server}
+    {liftbridge} publish hello.world 'Good morning'{server}
     {liftbridge} subscribe greetings{server}
     {liftbridge} cluster status{server}
 

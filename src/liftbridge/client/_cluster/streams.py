@@ -257,7 +257,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
 
         Args:
             keyed: True makes the stream keyed, if every stored key is in its partition. This is permanent.
-            durability: `"replicated"` needs a stream that has three replicas already.
+            durability: `"standard"` allows an ack before the commit, and `"replicated"` does not.
             reset: The names of settings that should follow the server's configuration again.
             add_subjects: Additional NATS subjects to record. They are being recorded when this
                 method returns.
