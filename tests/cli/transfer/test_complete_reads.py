@@ -241,7 +241,7 @@ def stored_after_the_backup(scene):
 
 def back_up_uncommitted(scene):
     """Back up while the last messages wait for a follower, and return that server."""
-    _, follower = start_cluster(scene, minIsr={"value": 2})
+    _, follower = start_cluster(scene, minIsr={"value": 2}, durability="standard")
     scene.publish("a", "b", ackPolicy=api_pb2.ALL)
     assert follower.stop() == 0
     scene.publish("late", "too", ackPolicy=api_pb2.LEADER)

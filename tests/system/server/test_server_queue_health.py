@@ -15,7 +15,11 @@ from liftbridge.proto import api_pb2, cluster_pb2
 
 Code = grpc.StatusCode
 DAY = 86_400_000
-CONFIG = {"cursors.stream.partitions": 1, "streams.retention.max.bytes": "1GB"}
+CONFIG = {
+    "cursors.stream.partitions": 1,
+    "streams.retention.max.bytes": "1GB",
+    "streams.retention.max.age": "7d",
+}
 TWO_DAYS = {"Liftbridge-Delay": b"48h"}
 
 

@@ -27,7 +27,7 @@ import time
 import zlib
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import takewhile
@@ -379,8 +379,12 @@ class IncrementalBackup(StreamExporter):
                 if offsets := range(max(each.first, found.first_offset), min(each.next, start)):
                     new.expired.add(first=offsets.start, next=offsets.stop)
             found = replace(found, first_offset=start)
-        explained = partial(self._erased_or_lost, name, number)
-        expired = ExpiredOffsetFinder(new, found.first_offset, self._base.end_of(old), explained)
+        explained: Callable[[], Iterator[tuple[int, int]]] = partial(self._erased_or_lost, name, number)
+        backed_up = self._base.end_of(old)
+        if found.mirror_time is not None and not backed_up:
+            # A mirror has no record of what its source had erased before the mirror could copy it.
+            explained = partial(iter, [(0, found.high_watermark + 1)])
+        expired = ExpiredOffsetFinder(new, found.first_offset, backed_up, explained)
         self._chunkers[name, number] = _PartitionBackupChunker(new, usable, self._uploads, expired)
         await super()._write_partition(name, number, found, write, advance)
 
