@@ -146,7 +146,7 @@ FAULTS = (
         ends="enough replicas have caught up",
         stores=True,
         reads=True,
-        publishers="acks of the policy LEADER; those of ALL wait",
+        publishers="no acks, except those of the policy LEADER with the durability standard",
         subscribers="what was committed before",
     ),
 )
@@ -525,7 +525,7 @@ async def _(scene: Scene) -> AsyncIterator[None]:
 async def _(scene: Scene) -> AsyncIterator[None]:
     other = scene.another()
     await other.start()
-    await scene.create("both", replicationFactor=2, minIsr=api_pb2.NullableInt32(value=2))
+    await scene.create("both", replicationFactor=2, minIsr={"value": 2}, durability="standard")
     scene.stream = "both"
     await until_async(lambda: scene.partition.worst_problem is None)
     leader = (

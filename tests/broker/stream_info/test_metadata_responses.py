@@ -12,6 +12,7 @@ from rounds import soak
 
 from liftbridge.broker.config import load
 from liftbridge.broker.connections.own_addresses import AdvertisedAddresses
+from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.stream_info.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, UnfenceBrokerOperation
 from liftbridge.core.metadata.model import StreamSettings
@@ -53,6 +54,9 @@ class World:
     def partition(self, stream: str, number: int) -> SimpleNamespace | None:
         return self.replicas.get((stream, number))
 
+    def of_stream(self, stream: str) -> list[SimpleNamespace]:
+        return [replica for (name, _), replica in self.replicas.items() if name == stream]
+
     def apply(self, operation) -> None:
         self.state.apply(self.state.applied_index + 1, operation)
         for (name, number), replica in list(self.replicas.items()):
@@ -67,7 +71,7 @@ class World:
 
     def hold(self, name: str, number: int) -> SimpleNamespace:
         replica = self.replicas[name, number] = SimpleNamespace(
-            metadata=self.state.partition(name, number), replica_log=nothing()
+            metadata=self.state.partition(name, number), replica_log=nothing(), state=ReplicaState.LEADING
         )
         return replica
 

@@ -94,7 +94,7 @@ def test_cluster_shrinks_from_three_servers_to_one(tmp_path):
         wait_formed(servers.all)
         last = servers[1]
         api, operator = last.api(), Operator(last)
-        create(api, "orders")
+        create(api, "orders", replicationFactor=1)
         edit = ("stream", "edit", "orders", "--min-isr", "3")
         cli(last, *advised(cli(last, *edit, status=1).err, "replicas"))
         cli(last, "cluster", "status", "--wait")

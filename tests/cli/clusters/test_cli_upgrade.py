@@ -86,7 +86,7 @@ def test_ordinary_traffic_leaves_the_way_back_open(tmp_path, version):
             next(consumer)
         status = cli(server, "cluster", "status").out
         assert f"rollback to version {version} is still possible" in status
-        assert "The upgrade finishes at" in status and "the durability replicated" in status
+        assert "The upgrade finishes at" in status and "requiring a majority" in status
         server.kill()
         server.environment = released.environment(released.RELEASES[version])
         server.start()
@@ -238,6 +238,7 @@ def test_features_of_0_7_work_during_the_upgrade_and_a_rollback_keeps_the_hold(t
             "full server",
             "skipping a message for a group",
             "the durability replicated",
+            "requiring a majority of the replicas in existing streams",
         ]
 
         cli(server, "cluster", "upgrade", "finish")

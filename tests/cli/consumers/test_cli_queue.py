@@ -73,6 +73,7 @@ def test_queue_is_paused_and_moved(shared, client):
 def test_publish_delays_jobs(shared, client):
     name = filled(client)
     cli(shared, "publish", name, "--delay", "1h", stdin=b"one\ntwo\n")
+    cli(shared, "stream", "edit", name, "--retention-max-age", "7d")
     far = ("publish", "-s", name, "three", "--deliver-at", "2200-01-01T00:00:00Z")
     assert "--retention-max-age" in cli(shared, *far, status=1).err
     cli(shared, "stream", "edit", name, "--retention-max-age", "0")

@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from liftbridge.broker.metadata.state_machine import Decide
 from liftbridge.core.metadata import durability
 from liftbridge.core.metadata.brokers import BrokerState
+from liftbridge.core.metadata.features import check_in_effect
 from liftbridge.core.metadata.model import DurabilitySettings, MirrorRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation, DeleteStreamOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement, place
@@ -125,6 +126,9 @@ class StreamCatalog:
             replication_factor = min(replication_factor, replication_cap)
 
         def creation(state: ClusterState) -> CreateStreamOperation:
+            if settings.durability and not is_copy and name not in state.streams:
+                feature = f"the durability `{settings.durability}`"
+                check_in_effect(FeatureLevel.DURABILITY, state.feature_level, state.brokers.values(), feature)
             operation = self.build_creation(
                 state,
                 name=name,
