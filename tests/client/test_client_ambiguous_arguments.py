@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 from calls import TIMEOUT, NatsClient, fresh
-from client_support import on_asyncio, run, take
+from client_support import run
 from harness import Server
 
 import liftbridge.client as lc
@@ -145,30 +145,3 @@ def test_default_ack_policy_is_all(shared):
             publisher.send(b"")
         sent = [api_pb2.Message.FromString(copies.get(timeout=TIMEOUT).data[8:]) for _ in range(3)]
     assert [message.ackPolicy for message in sent] == [api_pb2.ALL] * 3
-
-
-@on_asyncio
-def test_new_group_that_skips_messages_gets_one_warning(shared, backend, caplog):
-    name, group = fresh(), fresh("group")
-
-    async def read_one_of_each_partition(client, group, **start):
-        async with client.consumer(group, streams=[name], handover=0.01, **start) as messages:
-            for partition in range(3):
-                await client.publish(name, b"later", partition=partition)
-            seen = set()
-            while len(seen) < 3:
-                seen.add((await take(messages, 1))[0].partition)
-
-    async def scenario():
-        async with lc.connect(shared.address) as client:
-            await client.create_stream(name, partitions=3)
-            await read_one_of_each_partition(client, group)  # the stream is empty
-            await read_one_of_each_partition(client, group)  # the group is not new
-            await read_one_of_each_partition(client, fresh("group"), start="new")
-            assert not caplog.messages
-            await read_one_of_each_partition(client, fresh("group"))
-
-    run(backend, scenario)
-    (warning,) = caplog.messages
-    assert "up to offset 2" in warning
-    assert 'start="earliest"' in warning

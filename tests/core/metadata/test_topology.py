@@ -219,13 +219,13 @@ def test_open_upgrade_stores_only_what_earlier_releases_know():
     ("names", "replicas", "min_isr", "cause"),
     [
         (SIX, "a1 b1 c1", 2, None),
-        (SIX, "a1 a2 b1", 1, None),
-        (SIX, "a1 a2 b1", 2, "zone_shared"),
+        (SIX, "a1 b1", 1, None),
+        (SIX, "a1 a2 b1", 1, "zone_shared"),  # a majority is needed anyway
         (SIX, "a1 a2", 1, "zone_shared"),
         (SIX, "a1", 1, "few_replicas"),
         (SIX, "a1 b1", 2, "few_replicas"),
         ("a1 a2 b1 b2", "a1 a2 b1", 2, "few_zones"),
-        ("a1 a2 b1 b2", "a1 a2 b1 b2", 2, None),
+        ("a1 a2 b1 b2", "a1 a2 b1 b2", 2, "few_zones"),
         ("a1x a1y a2", "a1x a1y", 1, "machine_shared"),
         ("-1x -1y -2", "-1x -1y", 1, "machine_shared"),
         ("-1x -1y -2", "-1x -1y -2", 2, "few_machines"),

@@ -110,6 +110,6 @@ def _remedies(kind: str, members: Iterable[RegisteredBroker]) -> dict[str, str]:
     )
     return {
         f"{kind}_shared": rebalance + (f", which cannot move replicas to {closed} now" if closed else ""),
-        f"few_{kind}s": f"lower minIsr, or add another {kind} and {rebalance}",
+        f"few_{kind}s": f"add another {kind} and {rebalance}",
         "few_replicas": "add replicas beyond minIsr with `liftbridge cluster replicas STREAM COUNT`",
     }

@@ -127,6 +127,8 @@ class Expected:
         offset = message.offset if enveloped else 0
         if self.check_offsets and offset not in (-1, self.next_offset):
             return int(api_pb2.Ack.INCORRECT_OFFSET)
+        if not self.check_offsets and offset not in (0, -1) and message.stream in ("", "orders"):
+            return int(api_pb2.Ack.UNKNOWN)  # a condition that the stream cannot check
         return 0
 
     def _ack(self, message: api_pb2.Message, offset: int, error: int) -> None:
