@@ -234,12 +234,9 @@ async def test_leader_whose_log_is_opened_again_does_not_ack_ahead_of_its_withdr
     assert not lost, f"{len(lost)} acked messages are lost"
 
 
-@pytest.mark.parametrize("releases_ago", ["1", "2"])
 @scenario
-async def test_impaired_leader_hands_over_during_an_upgrade(cluster, releases_ago):
-    lost = await replace_congested_leader(
-        cluster, "nats-refused", level=FeatureLevel.CURRENT - int(releases_ago)
-    )
+async def test_impaired_leader_hands_over_during_an_upgrade(cluster):
+    lost = await replace_congested_leader(cluster, "nats-refused", level=FeatureLevel.CURRENT - 1)
     assert not lost, f"{len(lost)} acked messages are lost"
 
 

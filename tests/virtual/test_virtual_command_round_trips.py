@@ -24,6 +24,7 @@ VISITS_NONE = {
     "dev": "It starts servers on this machine.",
     "events": "It reads the activity stream, which has one partition.",
     "nats-permissions": "It makes one request for the metadata.",
+    "policy-rules": "It makes one request for each stream that a group reads.",
 }
 MEASURED_ELSEWHERE = {
     "console": "test_virtual_console_round_trips.py",

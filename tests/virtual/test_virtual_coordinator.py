@@ -155,7 +155,7 @@ async def test_recreated_stream_is_read_from_its_beginning_after_a_restart(clust
 @scenario
 async def test_coordinator_that_cannot_read_positions_grants_only_what_the_member_had(cluster):
     await form_quiet(cluster, CURSORS | PATIENT)
-    await create("s1")
+    await create("s1", replicationFactor=1)
     await place("__cursors", "s3")
     member = await Member().join()
     assert await member.heartbeat() == [0]

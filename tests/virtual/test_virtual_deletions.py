@@ -245,7 +245,7 @@ async def test_expiry_appends_one_tombstone(cluster, fault):
             await client.cluster.edit_stream(STREAM, compact_tombstones=True)
         elif fault == "truncation":
             cluster.network.cut("s1", "s2", "s3")
-            await rpc("s1", "Publish", stream=STREAM, key=KEY, value=b"never committed")
+            await rpc("s1", "Publish", stream=STREAM, key=KEY, value=b"never committed", ackPolicy="NONE")
             await trio.sleep(6)
             cluster.network.heal("s1", "s2", "s3")
             await wait_log("s1", "truncated")

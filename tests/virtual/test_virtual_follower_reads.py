@@ -344,7 +344,7 @@ async def test_member_gets_what_is_damaged_on_its_follower(cluster):
 
 @scenario
 async def test_member_gets_no_uncommitted_message_of_its_follower(cluster):
-    async with replicated_stream(cluster, size=5, min_isr=2):
+    async with replicated_stream(cluster, size=5, min_isr=2, durability="standard"):
         member = await member_at_follower(cluster)
         for name in LEADER, FOLLOWER:
             cluster.network.cut(name, *cluster.others(LEADER, FOLLOWER))
@@ -364,7 +364,7 @@ async def test_member_gets_no_uncommitted_message_of_its_follower(cluster):
 
 @scenario
 async def test_member_reads_again_what_an_unclean_election_has_replaced(cluster):
-    settings = {"replicas": [LEADER, FOLLOWER, "s4"], "replication_factor": 3, "min_isr": 1}
+    settings = {"replicas": [LEADER, FOLLOWER, "s4"], "replication_factor": 3, "durability": "standard"}
     async with replicated_stream(cluster, size=5, **settings) as client:
         member = await member_at_follower(cluster)
         await servers.stop(cluster, "s4")

@@ -24,7 +24,7 @@ from virtual_cluster.faults import (
 )
 from virtual_cluster.group_ledger import GroupLedger
 from virtual_cluster.group_log import CommittedLog, LogMember, RereadingMember, replica_of
-from virtual_cluster.group_members import DEFAULT_KINDS, KINDS, MESSAGES, DefaultStubMember
+from virtual_cluster.group_members import DEFAULT_KINDS, KINDS, MESSAGES
 from virtual_cluster.group_stream import GroupStream
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import STREAM, until, wait_healthy, within
@@ -73,9 +73,7 @@ class Group:
         await self.stream.fill(3)
         self._start = {"default": None, "offset": 3, "time": middle}.get(start, start)
         self._founder = self._add_member()
-        if start == "default":
-            start = "earliest" if isinstance(self._founder, DefaultStubMember) else "new"
-        first = {"earliest": 0, "time": 2, "offset": 3, "latest": 4, "new": 5}[start]
+        first = {"default": 0, "earliest": 0, "time": 2, "offset": 3, "latest": 4, "new": 5}[start]
         self.ledger.first_unhandled.update(dict.fromkeys(range(self.stream.partitions), first))
         await self._founder.joined.wait()
 

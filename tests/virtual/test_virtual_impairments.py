@@ -267,7 +267,7 @@ async def test_late_publish_blames_its_own_partition(cluster):
 @scenario
 async def test_reader_until_the_end_is_told_of_uncommitted_messages(cluster):
     await form_quiet(cluster)
-    await prepare(cluster, "s1", min_isr=3)
+    await prepare(cluster, "s1", min_isr=3, durability="standard")
     options = subscribe.parser().parse_args([STREAM, "--from", "earliest", "--until-end"])
     async with cluster.client("s1") as client:
         with patch.object(CommandOutput, "note") as note, patch.object(CommandOutput, "write"):

@@ -155,18 +155,6 @@ async def test_id_counts_only_for_its_key_after_a_failover_and_a_restart(cluster
 
 
 @scenario
-async def test_creation_and_status_say_that_one_replica_will_not_survive(cluster):
-    await servers.form_quiet(cluster)
-    for name, keyed, replicas in ("lone", True, 1), ("safe", True, 3), ("plain", False, 1):
-        fields = {"name": name, "subject": name, "keyed": {"value": keyed}, "replicationFactor": replicas}
-        warnings = (await call("s1", "CreateStream", **fields)).warnings
-        assert ["cluster replicas lone 3" in each for each in warnings] == [True] * (name == "lone")
-    async with cluster.client() as client:
-        (risk,) = (await client.cluster.status()).risks
-        assert (risk.cause, list(risk.partitions)) == ("one_replica", [("lone", 0), ("plain", 0)])
-
-
-@scenario
 async def test_deposed_leader_reports_no_old_value_of_a_key(cluster):
     await servers.form_quiet(cluster)
     leader = await prepare(cluster, keyed=True)

@@ -40,7 +40,6 @@ from virtual_cluster.steps import STREAM, prepare, wait_healthy
 
 from liftbridge.admin.health import reasons
 from liftbridge.broker.datadir.manifest import load_manifest
-from liftbridge.client import UnavailableError
 from liftbridge.log.files import log_key
 from liftbridge.log.manifest import MANIFEST_FILE
 from liftbridge.proto import api_pb2
@@ -269,7 +268,7 @@ LOSSES = {
 
 async def form_with_two_replicas(cluster, settings=None):
     await form_quiet(cluster, settings)
-    await create("s1", replicationFactor=2, minIsr={"value": 1})
+    await create("s1", replicationFactor=2, durability="standard")
     await reassign("s1", ["s1", "s2"])
     await wait_moved("s1")
 
@@ -710,10 +709,9 @@ async def test_metadata_and_identity_are_replaced_together(cluster):
     assert await own_values("s1", len(VALUES)) == VALUES
 
 
-@pytest.mark.parametrize("min_isr", ["1", "2"])
 @scenario
-async def test_cursors_after_the_last_running_server_loses_its_disk(cluster, min_isr):
-    await cluster.form({"clustering.min.insync.replicas": int(min_isr)})
+async def test_cursors_after_the_last_running_server_loses_its_disk(cluster):
+    await cluster.form()
     await prepare(cluster)
     async with cluster.client() as client:
         await client.set_cursor("c", STREAM, 0, 7)
@@ -722,8 +720,4 @@ async def test_cursors_after_the_last_running_server_loses_its_disk(cluster, min
     shutil.rmtree(cluster.directories["s3"])
     await start(cluster, *cluster.names)
     async with cluster.client() as client:
-        if min_isr == "1":
-            with pytest.raises(UnavailableError, match="cluster elect STREAM --unclean"):
-                await client.fetch_cursor("c", STREAM, 0)
-            await client.cluster.elect("__cursors", unclean=True)
         assert await client.fetch_cursor("c", STREAM, 0) == 7

@@ -44,6 +44,7 @@ async def test_next_batch_waits_for_the_commit_unless_an_ack_could_be_sent_earli
 
     async with cluster.client("s1") as client, trio.open_nursery() as tasks:
         await create(cluster, client)
+        await client.cluster.edit_stream(STREAM, durability="standard")
         FAULTS["pause"].begin(cluster, FOLLOWER)
         for _ in range(3):
             tasks.start_soon(publish, client, AckPolicy.ALL)

@@ -116,8 +116,9 @@ async def test_random_faults(cluster):
         cluster.nats_cluster.grow()
     world.log(f"{size} servers and {len(cluster.nats_cluster.names)} of NATS, with {settings}")
     if upgrading:
-        # From the oldest release that can be upgraded while it runs.
-        moments.create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", level=8)
+        moments.create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
+        # Until the upgrade is finished, only this setting gives the internal streams a majority.
+        settings["clustering.min.insync.replicas"] = 2
     elif world.choices.random() < 0.3:
         settings |= SEED
     await cluster.form(server_settings() | settings, size=size)

@@ -133,9 +133,8 @@ async def test_restored_messages_are_replicated_at_their_offsets(cluster):
 
     await form_quiet(cluster)
     definition = api_pb2.CreateStreamRequest(name=STREAM, subject=STREAM, partitions=1, replicationFactor=5)
-    assert (
-        await rpc("s1", "BeginRestore", definition=definition.SerializeToString())
-    ).replication_factor == 3
+    await rpc("s1", "BeginRestore", definition=definition.SerializeToString())
+    assert len((await described("s1")).replicas) == 3
     await choose_leader(cluster, "s2")
     # Twice, as if the first answer was lost, and with offsets that nobody has.
     for _ in range(2):

@@ -30,7 +30,7 @@ async def test_status_lists_servers_and_problems(cluster):
     await form_quiet(cluster)
     await wait_log("s2", "control link with server s3")  # it gives no leadership to a server out of reach
     await create("s2", "orders", partitions=3, replicationFactor=3)
-    await create("s2", "single", partitions=3)
+    await create("s2", "single", partitions=3, replicationFactor=1)
     for name in cluster.names:
         found = await poll(lambda name=name: status(name), lambda found: found.streams == 2)
         assert sorted(broker.id for broker in found.brokers) == ["s1", "s2", "s3"]
@@ -95,7 +95,7 @@ async def test_history_of_a_message_follows_leaders_and_failures(cluster):
         return found, {each.broker: each for each in found.replicas}
 
     await form_quiet(cluster)
-    await create("s1", replicationFactor=3, minIsr={"value": 3})
+    await create("s1", replicationFactor=3, minIsr={"value": 3}, durability="standard")
     await choose_leader(cluster, "s3")
     await send("s3", b"x")
     with refused(StatusCode.INVALID_ARGUMENT, "-1 is not the offset of a message"):

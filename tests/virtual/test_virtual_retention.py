@@ -14,6 +14,7 @@ from virtual_cluster.servers import files_with, form_quiet, leader, log_of, rest
 from virtual_cluster.steps import STREAM, wait_healthy
 
 from liftbridge.log import Log, segment_shift, shortening, size_limits
+from liftbridge.protocol.feature_levels import FeatureLevel
 
 SECOND = timedelta(seconds=1)
 OLD = [(b"old message %d" % number).ljust(10_000) for number in range(20)]
@@ -142,7 +143,7 @@ def no_space(*_):
 async def test_edit_warns_if_a_lower_limit_cannot_free_a_full_disk(cluster, size, obstacle, step):
     """In a cluster, the full disk is that of a follower."""
     if obstacle == "upgrade":
-        create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
+        create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", FeatureLevel.SHIFT - 1)
     await fill(cluster, int(size), **RARE_CHECKS)
     full = cluster.names[-1]
     cluster.disks[full].fill()

@@ -69,7 +69,7 @@ async def test_leader_with_followers_acks_without_a_controller(cluster):
         return (await send("s2", ackPolicy=api_pb2.LEADER, **fields)).offset
 
     await cluster.form({"clustering.raft.max.quorum.size": 1, "cursors.stream.partitions": 0})
-    await create_on(cluster, "s2", "s3")
+    await create_on(cluster, "s2", "s3", durability="standard")
     assert (await send("s2")).offset == 0
     cluster.kill("s1")  # the only one that has a vote
     await trio.sleep(LEASE + 0.5)
@@ -95,7 +95,7 @@ async def test_waiting_acks_are_sent_when_the_lease_is_renewed(cluster):
         acks.append(await send("s1", ackPolicy=api_pb2.LEADER))
 
     await form_quiet(cluster)
-    await create_on(cluster, "s1", "s2", minIsr={"value": 2})
+    await create_on(cluster, "s1", "s2", minIsr={"value": 2}, durability="standard")
     cluster.kill("s2")
     await wait_isr(cluster, "s1")
     cluster.pause("s3")

@@ -43,7 +43,7 @@ async def lose_tails(cluster, streams, fault):
     """Let s1 ack three messages of each stream alone, and bring it back after it has been replaced."""
     await form_quiet(cluster)
     for stream in streams:
-        await create("s1", stream, replicationFactor=3)
+        await create("s1", stream, durability="standard")
         await choose_leader(cluster, "s1", stream)
         await send_all("s1", [b"committed"] * 2, stream)
     await trio.sleep(0.1)

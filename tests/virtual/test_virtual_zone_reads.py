@@ -113,7 +113,7 @@ async def test_member_gets_no_uncommitted_message(cluster):
     await form(cluster)
     member = await member_at_near(cluster)
     cluster.network.cut(LEADER, CONTROLLER)
-    await send(LEADER, b"uncommitted", ackPolicy=api_pb2.LEADER)
+    await send(LEADER, b"uncommitted", ackPolicy=api_pb2.NONE)
     await poll(lambda: servers.files_with(cluster, NEAR, b"uncommitted"))
     await trio.sleep(1)
     assert member.offsets == [*range(5)]

@@ -187,7 +187,7 @@ async def test_unfit_server_gets_no_new_replicas_until_it_recovers(cluster, faul
     else:
         cluster.disks["s2"].fill() if fault == "full disk" else cluster.lose_nats("s2")
         await trio.sleep(5)
-    await create("s1", partitions=2)
+    await create("s1", partitions=2, replicationFactor=1)
     await rpc("s1", "AddPartitions", stream=STREAM, partitions=4)
     assert not (await rpc("s1", "Rebalance")).moves
     assert await held() == {"s1": 4, "s2": 0}

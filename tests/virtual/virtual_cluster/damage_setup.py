@@ -81,6 +81,7 @@ class DamageSetup:
                 STREAM,
                 replication_factor=len(self.replicas),
                 min_isr=min_isr,
+                durability="standard" if min_isr == 1 else None,  # these cases are about the only copy
                 segment_max_bytes=SEGMENT_BYTES if rolls else 1 << 20,
                 compact_enabled=self._past == "compaction",
                 keyed=keyed,

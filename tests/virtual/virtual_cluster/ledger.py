@@ -85,7 +85,8 @@ class Ledger:
     async def publish_uncommitted(self, server: str, count: int) -> None:
         """Store messages on a leader that is cut off from its followers."""
         for _ in range(count):
-            await send(server, ackPolicy=api_pb2.LEADER, **self._request(b"uncommitted"))
+            await send(server, ackPolicy=api_pb2.NONE, **self._request(b"uncommitted"))
+            await trio.sleep(0.02)  # no ack tells when the message is stored
 
     def _note_ack(self, offset: int, value: bytes) -> Message:
         self.acked[message := Message(offset, value)] = world.now()
