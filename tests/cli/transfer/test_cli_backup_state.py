@@ -323,6 +323,7 @@ def test_documented_rights_are_enough_and_missing_ones_are_named(tmp_path, file,
             for name in ("copy", "copy.dead")
             for each in ("Subscribe", "SetStreamReadonly")
         ),
+        "p, bob, copy, RecordSubject",
     )
     restorer = files.add_token("bob")
     token, tls = files.add_token("ann"), sync.tls_context(ca=files.directory / "ca.pem")
@@ -342,7 +343,9 @@ def test_documented_rights_are_enough_and_missing_ones_are_named(tmp_path, file,
         said = cli(server, "restore", file, "--dry-run", **login).err
         assert ("lacks the dead letters" in said, "BeginRestore" in said) == (True, True)
         restoring = {**login, "LIFTBRIDGE_CLIENT_TOKEN": restorer}
-        assert "5 messages of 2 streams" in cli(server, "restore", file, "--as", "copy", **restoring).out
+        as_copy = ("restore", file, "--as", "copy")
+        assert "RecordSubject" in cli(server, *as_copy, "--subject", "payroll", status=6, **restoring).err
+        assert "5 messages of 2 streams" in cli(server, *as_copy, **restoring).out
 
 
 @pytest.mark.timeout(900)  # the released version may have to be built first

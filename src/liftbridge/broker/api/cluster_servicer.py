@@ -191,7 +191,8 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def BeginRestore(
         self, input_message: cluster_pb2.BeginRestoreRequest, request: RpcRequest
     ) -> cluster_pb2.BeginRestoreResponse:
-        return await self._restoring.begin(input_message.definition, input_message.restore_id)
+        permission = RecordingPermission(self._authorizer, request.context)
+        return await self._restoring.begin(input_message.definition, input_message.restore_id, permission)
 
     @forwarded
     async def RestoreMessages(

@@ -10,7 +10,6 @@ Tests: tests/system/server/test_server_mirrors.py, tests/system/server/test_serv
 from __future__ import annotations
 
 import logging
-import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
@@ -39,7 +38,7 @@ from liftbridge.core.metadata.model import (
 )
 from liftbridge.core.metadata.operations import AddPartitionsOperation
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.metadata.stream_subjects import unplaced_partitions
+from liftbridge.core.metadata.stream_subjects import unplaced_stream
 from liftbridge.core.metadata.validation import (
     CURSORS_STREAM,
     RESERVED_NAMES,
@@ -82,16 +81,7 @@ class _MirrorDefinition:
     mirror: MirrorRecord
 
     def unplaced_stream(self) -> StreamRecord:
-        return StreamRecord(
-            self.name,
-            self.subjects[0],
-            self.group,
-            uuid.uuid4(),
-            0,
-            self.settings,
-            unplaced_partitions(self.partitions),
-            more_subjects=self.subjects[1:],
-        )
+        return unplaced_stream(self.name, self.subjects, self.partitions, self.settings)
 
 
 class MirrorCreator:

@@ -37,6 +37,7 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge._log import CopiedMessages
+from liftbridge.broker.authz.recording import RecordingPermission
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
 from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE
@@ -61,6 +62,7 @@ from liftbridge.core.metadata.model import (
 )
 from liftbridge.core.metadata.operations import SetStreamReadonlyOperation
 from liftbridge.core.metadata.pausing import no_such_partition
+from liftbridge.core.metadata.stream_subjects import unplaced_stream
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.log import LogError
 from liftbridge.net.rpc import CallContext, RpcFailedError, rpc_error
@@ -196,7 +198,9 @@ class RestoreHandler:
             is_copy=True,
         )
 
-    async def begin(self, definition: bytes, restore_id: bytes = b"") -> cluster_pb2.BeginRestoreResponse:
+    async def begin(
+        self, definition: bytes, restore_id: bytes, permission: RecordingPermission
+    ) -> cluster_pb2.BeginRestoreResponse:
         """Create an empty, read-only stream for a restore.
 
         The stream replaces one of the same name whose restore is unfinished. Old clients send no
@@ -206,23 +210,31 @@ class RestoreHandler:
             request = api_pb2.CreateStreamRequest.FromString(definition)
         except DecodeError as error:
             raise invalid(f"the definition of the stream is not a CreateStreamRequest: {error}") from error
-        stream = await self._create_empty(request, restore_id)
+        stream = await self._create_empty(request, restore_id, permission)
         warnings = warn_about_overlap(self._replicas, stream)
         return cluster_pb2.BeginRestoreResponse(
             replication_factor=stream.replication_factor, warnings=warnings
         )
 
-    async def _create_empty(self, request: api_pb2.CreateStreamRequest, restore_id: bytes) -> StreamRecord:
+    async def _create_empty(
+        self, request: api_pb2.CreateStreamRequest, restore_id: bytes, permission: RecordingPermission
+    ) -> StreamRecord:
         self._check(request)
         ids = stream_ids(restore_id)
         await self._controller.refresh()
         existing = self._controller.state.streams.get(request.name)
-        if existing is not None and restore_id and is_unfinished(existing):
+        if existing is None or not (restore_id and is_unfinished(existing)):
+            self._controller.state.check_name_is_free(request.name)
+        subjects = subjects_of_request(request)
+        settings = settings_of_request(request)
+        await permission.check(
+            None, unplaced_stream(request.name, subjects, request.partitions or 1, settings)
+        )
+        if existing is not None:
             if existing.stream_id in ids:
                 return existing  # the client retries because the response was lost
             _logger.info("stream %s, whose restore has not ended, is replaced", shown(request.name))
             await self._delete(existing)
-        subjects = subjects_of_request(request)
         for stream_id in ids:
             async with self._placement_lock:
                 stream = await self._controller.catalog.create_stream(
@@ -232,7 +244,7 @@ class RestoreHandler:
                     group=request.group,
                     replication_factor=request.replicationFactor,
                     partitions=request.partitions,
-                    settings=settings_of_request(request),
+                    settings=settings,
                     stream_id=stream_id,
                     is_copy=True,
                 )

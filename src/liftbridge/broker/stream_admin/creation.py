@@ -6,7 +6,6 @@ Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_
 from __future__ import annotations
 
 import logging
-import uuid
 from dataclasses import replace
 
 import trio
@@ -22,7 +21,7 @@ from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import StreamRecord, settings_of_request, subjects_of_request
 from liftbridge.core.metadata.operations import AddPartitionsOperation
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.metadata.stream_subjects import unplaced_partitions
+from liftbridge.core.metadata.stream_subjects import unplaced_partitions, unplaced_stream
 from liftbridge.core.metadata.validation import check_add_partitions, shown
 from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2, cluster_pb2
@@ -94,16 +93,8 @@ class StreamCreator:
             # Programs repeat the creation at every start, and have to learn that the stream exists.
             await self._controller.refresh()
             self._controller.state.check_name_is_free(request.name)
-        stream = StreamRecord(
-            request.name,
-            subjects[0],
-            request.group,
-            uuid.uuid4(),
-            0,
-            replace(settings, nats_zero_suffix=settings.nats_zero_suffix is not False),
-            unplaced_partitions(count),
-            more_subjects=tuple(subjects[1:]),
-        )
+        settings = replace(settings, nats_zero_suffix=settings.nats_zero_suffix is not False)
+        stream = replace(unplaced_stream(request.name, subjects, count, settings), group=request.group)
         await permission.check(None, stream)
         try:
             await self._subjects.check(None, stream)

@@ -14,6 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Collection, Sequence
 
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord, StreamSettings
@@ -54,6 +55,16 @@ def check_subjects(subjects: Sequence[str], partitions: int, settings: StreamSet
 def unplaced_partitions(count: int) -> tuple[PartitionRecord, ...]:
     """Return partitions for a stream that is only described to check its subjects."""
     return tuple(PartitionRecord(number, (), (), "", 0, 0) for number in range(count))
+
+
+def unplaced_stream(
+    name: str, subjects: Sequence[str], partitions: int, settings: StreamSettings
+) -> StreamRecord:
+    """Return a stream that does not exist yet, and is only described to check its subjects."""
+    unplaced = unplaced_partitions(partitions)
+    return StreamRecord(
+        name, subjects[0], "", uuid.UUID(int=0), 0, settings, unplaced, more_subjects=tuple(subjects[1:])
+    )
 
 
 def edited_subjects(stream: StreamRecord, added: Sequence[str], removed: Collection[str]) -> tuple[str, ...]:
