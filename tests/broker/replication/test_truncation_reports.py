@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from liftbridge.broker.replication.truncations import SHOWN_SECONDS, TruncationReporter
+from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
 from liftbridge.core.replication.follower import ResetLogAction, TruncateLogAction
 from liftbridge.core.replication.verdict import TruncationLoss
 
@@ -14,7 +15,7 @@ def replica(kept, cut=lambda offset: offset):
     truncation = SimpleNamespace(set_aside=lambda _: kept, truncate=cut, begin_at=cut)
     log = SimpleNamespace(next_offset=9, last_epoch=3, truncation=truncation)
     metadata = SimpleNamespace(leader_epoch=5, unclean_epoch=0)
-    stream = SimpleNamespace(settings=SimpleNamespace(is_replicated=False))
+    stream = SimpleNamespace(settings=StreamSettings(durability="standard"), guarantees=DurabilitySettings())
     return SimpleNamespace(log=log, metadata=metadata, stream=stream, last_transfer=(0, 0))
 
 
