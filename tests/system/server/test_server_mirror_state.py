@@ -86,7 +86,7 @@ def test_state_that_is_ahead_of_the_mirror_skips_no_new_message(pair):
     pair.here.cluster.promote(name, catch_up=MINUTE)
     assert pair.here.fetch_cursor("mine", name, 0) == 1
     pair.here.publish(name, b"new", partition=1)
-    with pair.here.consumer("readers", streams=[name]) as messages:
+    with pair.here.consumer("readers", streams=[name], start="new") as messages:
         assert next(messages).value == b"new"
 
 

@@ -89,8 +89,10 @@ class StreamCreator:
             settings=settings,
             is_copy=False,
         )
-        if request.name in self._controller.state.streams:
-            # Programs repeat the creation at every start, and have to learn that the stream exists.
+        state = self._controller.state
+        # Programs repeat the creation at every start, and have to learn that the stream exists. As in the
+        # original API, only an impossible replication factor is reported before that.
+        if request.name in state.streams and -1 <= request.replicationFactor <= len(state.brokers):
             await self._controller.refresh()
             self._controller.state.check_name_is_free(request.name)
         settings = replace(settings, nats_zero_suffix=settings.nats_zero_suffix is not False)
