@@ -287,7 +287,7 @@ def test_restore_to_a_time_lets_no_consumer_skip_or_lose_a_job(shared, client, f
         client.publish(copy, b"new", partition=partition)
     assert client.cluster.retry_dead_jobs(copy, GROUP).retried == 1
     assert take(client, copy, 3) == [(b"1", 1), (b"new", 1), (b"new", 1)]
-    with client.consumer("readers", streams=[copy]) as messages:
+    with client.consumer("readers", streams=[copy], start="new") as messages:
         assert [next(messages).value for _ in range(2)] == [b"new", b"new"]
 
 
