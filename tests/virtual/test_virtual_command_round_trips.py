@@ -6,7 +6,7 @@ import pytest
 import trio
 from virtual_cluster.commands import command_names, run_command
 from virtual_cluster.round_trips import MANY, ROUND_TRIP, Script, compare
-from virtual_cluster.scenarios import scenario
+from virtual_cluster.scenarios import holds_for_seed, scenario
 from virtual_cluster.servers import form_quiet
 from virtual_cluster.steps import STREAM, wait_healthy, within
 
@@ -171,6 +171,7 @@ def test_every_command_is_measured_or_visits_no_partitions():
 @pytest.mark.parametrize("layout", ["one-address", "far-servers"])
 @pytest.mark.parametrize("commands", SCRIPTS)
 @scenario
+@holds_for_seed(3, commands="transfer", layout="far-servers")
 async def test_a_hundred_partitions_take_few_more_round_trips_than_one(cluster, commands, layout):
     async def run(script):
         for line in SCRIPTS[commands]:

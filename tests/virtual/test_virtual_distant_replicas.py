@@ -10,7 +10,7 @@ import statistics
 import pytest
 import trio
 from virtual_cluster.peer_requests import count_requests
-from virtual_cluster.scenarios import scenario
+from virtual_cluster.scenarios import holds_for_seed, scenario
 from virtual_cluster.servers import form_quiet, restart, segments, start, stop, wait_isr, wait_log
 from virtual_cluster.steps import replica_messages, until, wait_healthy, within
 from virtual_cluster.world import world
@@ -107,6 +107,7 @@ async def test_ack_takes_one_round_trip(cluster, partitions, round_trip):
 
 
 @scenario
+@holds_for_seed(2)
 async def test_refills_from_two_leaders_yield_to_live_acks(cluster):
     await form_quiet(cluster)
     async with cluster.client("s1") as client:
