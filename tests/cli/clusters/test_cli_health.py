@@ -93,8 +93,11 @@ def test_message_count_of_an_unreachable_leader_is_unknown(two):
     gone, other = two.all  # the other one has no majority, so it elects no leader
     while two.leader_of(name := create(gone.api())) is not gone:
         pass
+    while two.leader_of(unconfirmed := create(gone.api())) is not other:
+        pass
     gone.kill()
     until(lambda: table(other, "stream", "list")[name][3] == "unknown")
+    assert unconfirmed in table(other, "stream", "list")  # its leader has no follower to confirm it
     row = table(other, "stream", "list")[name]
     assert row[4] == "offline"
     assert row[6].startswith(f"its leader {gone.server_id} does not answer {other.server_id}: ")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from liftbridge.broker.cluster.live_servers import ask_members
+from liftbridge.broker.cluster.live_servers import RESPONSE_TIMEOUT, ask_members
 from liftbridge.broker.cluster.partition_sizes import DESCRIBE
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partition_health import metadata_problem
@@ -112,7 +112,9 @@ class StreamDescriber:
     async def _unconfirmed(self, names: Iterable[str]) -> set[PartitionReplica]:
         """Return the partitions of some streams that this server leads, but that may have a successor."""
         led = [each for name in names for each in self._replicas.of_stream(name) if each.serves_as_leader]
-        confirmed = set(await self._confirmer.confirm([each.replica_log for each in led if not each.cut_off]))
+        logs = [each.replica_log for each in led if not each.cut_off]
+        # Without followers or a controller, no proof arrives, but the asking server needs an answer.
+        confirmed = set(await self._confirmer.confirm(logs, at_most=RESPONSE_TIMEOUT / 2))
         return {each for each in led if each.replica_log not in confirmed}
 
 

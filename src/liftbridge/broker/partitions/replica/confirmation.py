@@ -15,6 +15,7 @@ Tests: tests/virtual/test_virtual_cut_off.py.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from typing import Protocol, TypeVar
 
@@ -45,8 +46,11 @@ class LeaderConfirmer:
         self._controller = controller
         self._timeout = timeout
 
-    async def confirm(self, replicas: Collection[Replica]) -> list[Replica]:
-        """Return the replicas that no other server had replaced as the leader when this call began."""
+    async def confirm(self, replicas: Collection[Replica], at_most: float = math.inf) -> list[Replica]:
+        """Return the replicas that no other server had replaced as the leader when this call began.
+
+        `at_most` shortens the wait for a proof to that many seconds.
+        """
         began = trio.current_time()
         is_current = False
 
@@ -61,7 +65,7 @@ class LeaderConfirmer:
         if are_followed():
             return list(replicas)
         async with trio.open_nursery() as nursery:
-            nursery.cancel_scope.deadline = began + self._timeout
+            nursery.cancel_scope.deadline = began + min(self._timeout, at_most)
             nursery.start_soon(poll_followers)
             await self._controller.wait_current()
             is_current = True
