@@ -13,13 +13,13 @@ from liftbridge.core.metadata.broker_operations import (
     RegisterBrokerOperation,
     UnfenceBrokerOperation,
 )
-from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.impairments import can_leave_an_isr, could_be_replaced, is_needed
 from liftbridge.core.metadata.model import DurabilitySettings
 from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.replica_operations import AlterIsrOperation, ChangeLeadersOperation, IsrChange
 from liftbridge.core.metadata.state import ClusterState
+from liftbridge.core.metadata.successors import successors
 from liftbridge.protocol.feature_levels import FeatureLevel
 
 NONE, NO_NATS, SLOW_NETWORK, SLOW_DISK, CANNOT_STORE = Impairment

@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from liftbridge.core.metadata.handovers import MAX_WITHDRAWN, withdrawals
+from liftbridge.core.metadata.successors import MAX_WITHDRAWN, withdrawals
 
 STREAM = uuid.UUID(int=1)
 

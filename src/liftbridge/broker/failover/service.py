@@ -39,8 +39,8 @@ from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
-from liftbridge.core.metadata.handovers import withdrawals
 from liftbridge.core.metadata.health import GRACE_POLLS, HealthEvent, HealthState
+from liftbridge.core.metadata.successors import withdrawals
 from liftbridge.util.containment import retrying
 
 WITHDRAWAL_TIMEOUT = 2.0

@@ -29,9 +29,9 @@ from liftbridge.broker.partitions.leadership.leadership_transfer import Leadersh
 from liftbridge.broker.replication.handover import Handover
 from liftbridge.broker.requests import NOTHING, NoResponse, PeerRequest
 from liftbridge.core.metadata.broker_operations import Impairment
-from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.health import Condition, HealthEvent, Verdict, judge
 from liftbridge.core.metadata.replica_operations import LeaderChange
+from liftbridge.core.metadata.successors import successors
 from liftbridge.proto.internal_pb2 import ServerCondition
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.wakeup import Wakeup

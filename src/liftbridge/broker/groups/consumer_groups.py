@@ -3,7 +3,7 @@
 The metadata has the members and assignments of each group (`core/metadata/groups.py`). Any server commits
 joins and leaves (`member_changes.py`), but one is the group's coordinator (`coordinators.py`). Members ask it
 for their assignments (`heartbeats.py`), and each request counts as a heartbeat. It removes silent
-members (`expiry.py`) and ends overdue handovers (`handovers.py`).
+members (`expiry.py`) and ends overdue revocations (`revocations.py`).
 
 Invariant: a join that races with another change of the same member gets the result that it would get
 afterwards.
@@ -21,7 +21,6 @@ from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.groups.coordinators import CoordinatorElection
 from liftbridge.broker.groups.expiry import MemberExpiry
-from liftbridge.broker.groups.handovers import HandoverSupervisor
 from liftbridge.broker.groups.member_changes import MemberChangeQueue
 from liftbridge.broker.groups.records import (
     check_epoch,
@@ -31,6 +30,7 @@ from liftbridge.broker.groups.records import (
     require_member,
 )
 from liftbridge.broker.groups.removals import RemovalHistory
+from liftbridge.broker.groups.revocations import RevocationSupervisor
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.subscriptions.group_fencing import GroupSubscriptionFencer
 from liftbridge.core.metadata.groups import (
@@ -73,7 +73,7 @@ class ConsumerGroupManager:
         self._state = controller.state
         self._changes = MemberChangeQueue(controller)
         self._removals = RemovalHistory()
-        self._handovers = HandoverSupervisor(controller, self._changes)
+        self._revocations = RevocationSupervisor(controller, self._changes)
         self._expiry = MemberExpiry(self._state, self._changes, self._removals, config.consumer_timeout / 1e9)
         self.election = CoordinatorElection(controller, config.coordinator_timeout / 1e9)
 
@@ -227,11 +227,11 @@ class ConsumerGroupManager:
         """Commit changes and enforce timeouts until cancelled. All members start with the full timeout."""
         self._watch_all()
         self._controller.subscribe(self._on_operation, self._watch_all)
-        self._handovers.on_snapshot()
-        self._controller.subscribe(self._handovers.on_operation, self._handovers.on_snapshot)
+        self._revocations.on_snapshot()
+        self._controller.subscribe(self._revocations.on_operation, self._revocations.on_snapshot)
         task_status.started()
         async with trio.open_nursery() as tasks:
-            tasks.start_soon(retrying, "group", self._handovers.run)
+            tasks.start_soon(retrying, "group", self._revocations.run)
             tasks.start_soon(retrying, "group", self._expiry.run)
             await retrying("group", self._changes.run)
 

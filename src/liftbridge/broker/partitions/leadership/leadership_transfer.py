@@ -62,10 +62,10 @@ from liftbridge.broker.replication.handover import POLL_INTERVAL, Handover
 from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata import operations
-from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
+from liftbridge.core.metadata.successors import successors
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError

@@ -20,7 +20,7 @@ import trio
 from liftbridge.broker.partitions.leadership.standby_recovery import StandbyRestorer
 from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP
 from liftbridge.broker.partitions.replica import leader_intake
-from liftbridge.broker.partitions.replica.coverage import DEAD_MEMBER_NS
+from liftbridge.broker.partitions.replica.gap_tracker import DEAD_MEMBER_NS
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replica.standby import ends_with_no_ack

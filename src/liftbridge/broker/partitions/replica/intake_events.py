@@ -8,7 +8,7 @@ Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cl
 from __future__ import annotations
 
 from liftbridge.broker.partitions.replica import leader_intake, listener
-from liftbridge.broker.partitions.replica.coverage import DEAD_MEMBER_NS, LOST_NATS
+from liftbridge.broker.partitions.replica.gap_tracker import DEAD_MEMBER_NS, LOST_NATS
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.subscribing import adjust
 from liftbridge.core.replication.nats_intake import LEADING, IntakeEvent, IntakeState

@@ -9,7 +9,7 @@ Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_leaders
 from __future__ import annotations
 
 from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP
-from liftbridge.broker.partitions.replica.coverage import CANNOT_WRITE, LOST_NATS
+from liftbridge.broker.partitions.replica.gap_tracker import CANNOT_WRITE, LOST_NATS
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.replication.held_messages import EndedLeadership
 from liftbridge.core.replication.nats_intake import HOLDING, LEADING, IntakeEvent, IntakeState

@@ -8,7 +8,7 @@ Tests: tests/virtual/test_virtual_standby.py.
 
 from __future__ import annotations
 
-from liftbridge.broker.partitions.replica.coverage import GAP_MARGIN
+from liftbridge.broker.partitions.replica.gap_tracker import GAP_MARGIN
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.subscribing import listening_rules
 from liftbridge.core.replication.nats_intake import IntakeEvent, IntakeState

@@ -7,7 +7,7 @@ that involve other servers.
 
 Invariants:
 - Only `transition` changes the state, and the intake changes its sink only through `sink_director.py`.
-- A leader that may have missed messages has an open gap until it is filled or recorded (`coverage.py`).
+- A leader that may have missed messages has an open gap until it is filled or recorded (`gap_tracker.py`).
 - After an interruption, subscriptions are in a new queue group, unless that is a load-balance group.
 
 Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cluster.py.
@@ -22,7 +22,7 @@ import trio
 from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.nats.shared_subscriptions import SharedSubscriptions
-from liftbridge.broker.partitions.replica.coverage import CANNOT_WRITE, Coverage
+from liftbridge.broker.partitions.replica.gap_tracker import CANNOT_WRITE, GapTracker
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.sink_director import SinkDirector
 from liftbridge.broker.partitions.replica.standby import Standby
@@ -101,7 +101,7 @@ class NatsIntake:
         self.replica = replica
         self.state = IntakeState.IDLE
         self.is_storing = False  # caches `state is STORING`, which each batch checks
-        self.coverage = Coverage(replica, gaps)
+        self.coverage = GapTracker(replica, gaps)
         self.standby: Standby | None = None
         self.is_first = is_first
         self.recovery_generation = 0

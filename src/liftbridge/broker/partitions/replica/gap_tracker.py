@@ -31,7 +31,7 @@ NO_LISTENER = "no other replica was listening, or could be reached"
 _EARLIER = "its leader was absent or could not store them, before the stream was known to get such messages"
 
 
-class Coverage:
+class GapTracker:
     """The open gap of one replica, and its access to the partition's record.
 
     Attributes:

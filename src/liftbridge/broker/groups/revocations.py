@@ -28,7 +28,7 @@ _RETRY_DELAY = 1.0
 logger = logging.getLogger("liftbridge.groups")
 
 
-class HandoverSupervisor:
+class RevocationSupervisor:
     """Tracks the revocations in the groups that this server coordinates, and enforces their deadlines."""
 
     def __init__(self, controller: MetadataController, changes: MemberChangeQueue) -> None:
