@@ -34,17 +34,15 @@ RELEASES = {
     "0.8.0": "3fc7111",
     "0.9.0": "a6aa69d",
 }
-COMMIT = RELEASES["0.1.0"]
-# The releases with a lower feature level, from which an upgrade has to be finished, and the last of them.
-LOWER_LEVEL = list(RELEASES)
 # The releases from which servers can be upgraded one at a time, and to which they can go back.
-ROLLING = ["0.7.0", "0.8.0", "0.9.0"]
-LATEST = RELEASES["0.9.0"]
+ROLLING = ["0.9.0"]
+VERSION = "0.9.0"
+LATEST = RELEASES[VERSION]
 # Read at import, because `prebuild.py` has threads and `sysconfig` returns None while another one loads it.
 _ABI = sysconfig.get_config_var("SOABI")
 
 
-def environment(commit: str = COMMIT, *, optimized: bool = False) -> dict[str, str]:
+def environment(commit: str = LATEST, *, optimized: bool = False) -> dict[str, str]:
     """What makes a server run the version of a commit, which is built if it has not been.
 
     Tests use builds without the compiler's optimization, which are ready sooner but useless for benchmarks.
@@ -80,7 +78,7 @@ def stored_files(server) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in paths if not any(map(path.is_relative_to, own))}
 
 
-def assert_refuses(server, version: str) -> None:
+def assert_refuses(server, version: str = VERSION) -> None:
     """A released version does not start on the directory of a stopped server, and changes no data."""
     before, first_line = stored_files(server), len(server.lines)
     server.environment = environment(RELEASES[version])

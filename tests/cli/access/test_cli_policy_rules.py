@@ -48,7 +48,7 @@ def printed_rules(server, files, policy):
 
 
 @pytest.mark.timeout(900)  # the released version may have to be built first
-@pytest.mark.parametrize("release", ["", pytest.param("0.9.0", marks=pytest.mark.long)])
+@pytest.mark.parametrize("release", ["", pytest.param(released.VERSION, marks=pytest.mark.long)])
 def test_programs_keep_working_with_the_printed_rules(tmp_path, release):
     files = Files(tmp_path / "files")
     unchecked = [
@@ -58,7 +58,7 @@ def test_programs_keep_working_with_the_printed_rules(tmp_path, release):
     ]
     files.write_policy(*OLD_POLICY, *(() if release else unchecked))
     config = files.config(cursors_stream_partitions=1)
-    environment = released.environment(released.RELEASES[release]) if release else {}
+    environment = released.environment() if release else {}
     with Server(tmp_path / "server", config, environment=environment) as server:
         done = run_programs(server, files, lambda: printed_rules(server, files, OLD_POLICY))
         assert done.status == 0, done.err

@@ -114,7 +114,7 @@ def test_zones_and_machines_work_during_an_upgrade(tmp_path):
         found = sorted(Operator(server).Status().brokers, key=lambda each: each.id)
         return "".join(each.rack or "-" for each in found), {bool(each.machine) for each in found}
 
-    old = released.environment(released.RELEASES["0.7.0"])
+    old = released.environment()
     servers = Servers(tmp_path, 4, MIN_ISR | NO_FAILOVER | {"clustering.raft.snapshot.threshold": 1})
     for server in servers.all:
         server.environment = old

@@ -44,7 +44,7 @@ def test_data_stays_searchable_after_an_upgrade_and_back(tmp_path, monkeypatch, 
                 client.create_stream(name, segment_max_bytes=300_000, **settings)
                 for first in range(0, len(keys), 20):
                     publish(client, name, [Outgoing(value(4000), key) for key in keys[first : first + 20]])
-        for environment in (KEY, {**released.environment(released.RELEASES["0.7.0"]), **KEY}, KEY):
+        for environment in (KEY, {**released.environment(), **KEY}, KEY):
             assert server.stop() == 0
             server.environment = environment
             server.start()
@@ -58,14 +58,10 @@ def test_data_stays_searchable_after_an_upgrade_and_back(tmp_path, monkeypatch, 
     assert "unknown" not in cli(None, "log", "verify", str(tmp_path / "data"), **KEY).out
 
 
-@pytest.mark.parametrize(
-    ("commit", "is_mixed"), [("b2ea1f6", False), ("820495f", False), (released.RELEASES["0.7.0"], True)]
-)
-def test_old_and_new_leaders_give_the_same_answers(tmp_path, commit, is_mixed):
+def test_old_and_new_leaders_give_the_same_answers(tmp_path):
     servers = Servers(tmp_path, 2)
     old, new = servers.all
-    old.environment = released.environment(commit)
-    new.environment = {} if is_mixed else old.environment
+    old.environment = released.environment()
     with servers, sync.connect(old.address, new.address) as client:
         client.create_stream("orders", partitions=2, replication_factor=2)
         for number, leader in enumerate(servers.all):
@@ -82,10 +78,6 @@ def test_old_and_new_leaders_give_the_same_answers(tmp_path, commit, is_mixed):
         assert {each["partition"] for each in wanted} == {0, 1}
         for number, server in enumerate(servers.all):
             assert cli(server, "get", "orders", f"k{1 - number}", "--raw").out == "last\n"
-        if commit == "b2ea1f6":  # it has no backups
-            assert "too old" in cli(old, "stream", "copy", "orders", "copy", status=1).err
-            assert "copy" not in client.metadata().streams
-            return
         for number, server in enumerate(servers.all):
             cli(server, "stream", "copy", "orders", f"copy{number}")
             assert subscribed(client, f"copy{number}") == everything

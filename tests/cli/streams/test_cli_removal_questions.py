@@ -119,7 +119,7 @@ def test_edit_is_refused_if_it_has_outgrown_its_question(shared, stubs):
 
 @pytest.mark.long
 def test_edit_asks_without_a_count_if_the_server_is_too_old(tmp_path):
-    with Server(tmp_path, environment=released.environment(released.RELEASES["0.9.0"])) as server:
+    with Server(tmp_path, environment=released.environment()) as server:
         name = fill(server.api(), create(server.api()))
         command = ("stream", "edit", name, "--compact-enabled")
         status, shown = on_terminal(server, *command, typed=b"n\n")

@@ -10,15 +10,13 @@ import released
 from calls import create, fresh, nullable, publish, publish_many, read_all
 from cli_support import cli
 from erasure_support import back_up_here
-from harness import Server, run_command
+from harness import run_command
 from table_support import read
 
 from liftbridge.backup.objects.manifest import BackupManifest, manifest_name
 from liftbridge.backup.objects.store import ObjectStore, StorageAddress
 from liftbridge.client import Timestamp, sync
 from liftbridge.tables import table
-
-RELEASE_0_8 = released.RELEASES["0.8.0"]
 
 
 @pytest.fixture
@@ -159,29 +157,12 @@ def test_erasure_outlasts_damage_to_the_manifest_that_first_had_it(shared, s3, c
     assert "erasures that only backup 4 has recorded are not applied" in caplog.text
 
 
-def test_erasures_that_an_older_server_forgot_are_inferred_or_reported(tmp_path, url, caplog):
-    with (
-        Server(tmp_path, environment=released.environment(RELEASE_0_8)) as server,
-        sync.connect(server.address) as client,
-    ):
-        name = create(server.api())
-        publish_many(server.api(), name, [b"purged", *[b"private"] * 2100, b"kept"])
-        back_up_here(server, url, name)
-        for first in range(1, 2101, 700):
-            client.cluster.delete_message(name, range(first, first + 700))
-        client.cluster.purge_stream(name, before_offset=1)
-        assert "upgrade finish" in cli(server, "stream", "erase-key", name, "ann").err
-        back_up_here(server, url, name)
-    assert values(name, f"{url}#1") == [b"purged", b"kept"]
-    assert "erased messages may appear before offset 1" in caplog.text
-
-
 def test_backups_of_an_older_program_and_of_this_one_can_alternate(shared, client, url):
     def back_up_with_older_program():
         done = run_command("backup", name, "-o", url, "--server", shared.address, environment=older)
         assert done.status == 0, done.err
 
-    older = {**os.environ, **released.environment(RELEASE_0_8)}
+    older = {**os.environ, **released.environment()}
     name = backed_up(shared, url, segmentMaxBytes=nullable(1))
     client.cluster.purge_stream(name, before_offset=2)
     client.cluster.erase_key(name, b"ann")

@@ -164,7 +164,7 @@ def test_backup_says_once_that_versions_keep_the_bytes(shared, s3, client, flags
 
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_release_0_9_restores_from_objects_that_have_lost_messages(shared, client, url):
-    older = {**os.environ, **released.environment(released.RELEASES["0.9.0"])}
+    older = {**os.environ, **released.environment()}
     name, copy = with_three_backups(shared, url), fresh()
     client.cluster.erase_key(name, b"ann")
     back_up_here(shared, url, name)

@@ -350,18 +350,20 @@ def test_documented_rights_are_enough_and_missing_ones_are_named(tmp_path, file,
 
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_backups_pass_between_this_version_and_the_previous_one(shared, client, tmp_path, file):
-    old = released.environment("d92c7d8")
+    old = released.environment()
     with Server(tmp_path / "old", CONFIG, environment=old) as server, sync.connect(server.address) as there:
         name = with_jobs_in_each_state(there)
         there.set_cursor("mine", name, 0, 3)
         cli(server, "backup", "--all", "-o", file, **old)
-        assert "lacks the state of work queues" in cli(shared, "restore", file).err
+        cli(shared, "restore", file)
+        counted(client, name, done=1, dead=1, delayed=1, waiting=2)
         assert (len(read_all(shared.api(), f"{name}.dead")), position(shared.api(), "mine", name)) == (1, 3)
-        assert "cannot export work queues" in cli(server, "backup", name, "-o", file).err
 
         name = with_jobs_in_each_state(client)
         client.set_cursor("mine", name, 0, 2)
         cli(shared, "backup", name, "-o", file)
-        assert "work queues of stream" in cli(server, "restore", file).err
+        cli(server, "restore", file)
         cli(server, "restore", file, "--stream", name, "--as", "by-old-program", **old)
         assert [position(server.api(), "mine", each) for each in (name, "by-old-program")] == [2, 2]
+        for each in name, "by-old-program":
+            counted(there, each, done=1, dead=1, delayed=1, waiting=2)

@@ -707,7 +707,7 @@ def test_partitions_that_are_read_together_share_one_check_and_one_note(scene, c
 
 
 def test_list_of_lost_offsets_survives_a_rollback(scene):
-    older = released.environment(released.RELEASES["0.8.0"])
+    older = released.environment()
     server = Server(scene.directory / "server", CONFIG, environment=older)
     scene.server = scene.stack.enter_context(server)
     create(server.api(), NAME, **ONE_MESSAGE_SEGMENTS)
@@ -718,13 +718,13 @@ def test_list_of_lost_offsets_survives_a_rollback(scene):
         verified = subprocess.run(
             command, env=environment(**release), capture_output=True, text=True, check=True
         )
-        assert ("lost-offsets" in verified.stdout + verified.stderr) == (release is older)
+        assert "lost-offsets" not in verified.stdout + verified.stderr
         server.environment = release
         server.start()
         scene.until = time.time_ns()
         values, uncovered = subscribe(None, scene)
         assert values == ["a", "b", "c", "d"]
-        assert [each["cause"] for each in uncovered] == ([] if release is older else ["lost"])
+        assert [each["cause"] for each in uncovered] == ["lost"]
         if not release:
             cli(server, "cluster", "upgrade", "hold")
         assert server.stop() == 0
@@ -804,23 +804,6 @@ def test_permission_to_subscribe_is_enough(tmp_path):
             client.subscribe(NAME, start=start) as subscription,
         ):
             assert [each.cause for each in subscription.uncovered] == ["removed"]
-
-
-@pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
-def test_older_servers_show_what_was_removed(scene, version):
-    older = released.environment(released.RELEASES[version])
-    server = Server(scene.directory / "server", CONFIG, environment=older)
-    scene.server = scene.stack.enter_context(server)
-    create(server.api(), NAME)
-    assert reset_group(scene) == (None, [])
-    scene.publish("a", "b", "c")
-    for first, cause in ((0, None), (1, "removed"), (3, "removed")):
-        scene.purge(first)
-        scene.end()
-        for result in (read_table(None, scene), subscribe(None, scene), new_group(scene), reset_group(scene)):
-            check(scene, result, cause)
-        check(scene, read_table(scene.file, scene), cause)
-        check(scene, read_table(scene.url, scene), None)
 
 
 def test_late_commits_are_found_in_the_backups_of_an_older_release(scene):

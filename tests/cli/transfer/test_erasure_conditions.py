@@ -52,7 +52,7 @@ def test_permission_for_a_stream_erases_its_dead_letters(tmp_path, command):
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_erased_keys_are_restored_into_a_cluster_that_can_still_roll_back(shared, s3, tmp_path):
     url, file = "s3://bucket/unfinished", str(tmp_path / "backup")
-    older = released.environment(released.RELEASES["0.8.0"])
+    older = released.environment()
     with sync.connect(shared.address) as client:
         client.create_stream("people")
         for key in b"ann", b"bob":
@@ -85,7 +85,7 @@ def test_erased_keys_are_restored_into_a_cluster_that_can_still_roll_back(shared
 @pytest.mark.timeout(900)
 def test_erasure_is_not_complete_while_a_server_of_0_9_keeps_it_from_the_dead_letters(tmp_path):
     servers, value = Servers(tmp_path, 3, CONFIG | NO_FAILOVER), secret()
-    servers[0].environment = released.environment(released.RELEASES["0.9.0"])
+    servers[0].environment = released.environment()
     with servers, sync.connect(servers[1].address) as client:
         client.create_stream("jobs", replication_factor=3)
         client.publish("jobs", value, key=b"ann")

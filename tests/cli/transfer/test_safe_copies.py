@@ -88,7 +88,7 @@ def test_dead_letter_waits_for_a_stream_that_is_encrypted(server, client):
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_backup_of_0_9_brings_back_only_an_age_limit_that_was_chosen(server, client, tmp_path):
     file, week = str(tmp_path / "backup"), timedelta(days=7)
-    older = released.environment(released.RELEASES["0.9.0"])
+    older = released.environment()
     with Server(tmp_path / "older", environment=older) as old, sync.connect(old.address) as other:
         other.create_stream("default")
         other.create_stream("chosen", retention_max_age=week)

@@ -1,10 +1,10 @@
-"""Batches in a cluster with a server of 0.7.0 and one with a low request limit, also behind proxies."""
+"""Batches in a cluster with a released server and one with a low request limit, also behind proxies."""
 
 import grpc
 import pytest
 import released
 from batch_calls import BY_KEY, numbers, publish_batch, results
-from calls import TIMEOUT, create, read_all, refused
+from calls import create, read_all
 from harness import Api
 from ports import free_port
 from proxies import HAPROXY, NGINX, documented, fix_ports, running
@@ -12,7 +12,6 @@ from servers import NO_FAILOVER, Servers
 
 import liftbridge.client as lc
 from liftbridge.client.sync import connect
-from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import partition_of_key
 
 CURRENT, RELEASED, STRICT = "s0", "s1", "s2"
@@ -34,7 +33,7 @@ def _servers(tmp_path_factory, port):
     fix_ports(servers.all)
     servers.named(STRICT).config["limits.request.max.bytes"] = 20_000
     for server in servers.all:
-        server.environment = released.environment(released.RELEASES["0.7.0"])
+        server.environment = released.environment()
     with servers:
         for name in (STRICT, CURRENT):
             servers.named(name).stop()
@@ -102,28 +101,3 @@ def test_publisher_works_behind_a_proxy_that_admits_only_older_methods(servers, 
     rule = f"location /proto.API/PublishBatches {{ return {status}; }} location / {{"
     with running(documented(NGINX)[0].replace("location / {", rule), port, servers.all, tmp_path) as address:
         check_publisher(servers, address)
-
-
-@pytest.fixture(name="without_batches", scope="module")
-def _without_batches(tmp_path_factory):
-    servers = Servers(tmp_path_factory.mktemp("without_batches"), 1)
-    servers[0].environment = released.environment(released.RELEASES["0.5.0"])
-    with servers:
-        yield servers
-
-
-def test_publisher_works_with_a_server_without_batches(without_batches, caplog):
-    check_publisher(without_batches, without_batches[0].address)
-    assert not caplog.messages
-
-
-def test_refusal_stays_definite_after_a_fallback(without_batches):
-    server = without_batches[0]
-    stream = create(api := server.api())
-    api.SetStreamReadonly(api_pb2.SetStreamReadonlyRequest(name=stream, readonly=True), timeout=TIMEOUT)
-    with refused(grpc.StatusCode.UNIMPLEMENTED):
-        publish_batch(api, stream, [b""])
-    with connect(server.address) as client, client.publisher(stream) as publisher:
-        for future in publisher.send_batch(numbers(3)):
-            with pytest.raises(lc.PartitionReadonlyError):
-                future.result()

@@ -59,7 +59,7 @@ async def check_compressed(server, leader, name):
 def test_batches_come_from_a_released_leader_and_from_a_current_one(tmp_path):
     servers = Servers(tmp_path, 2, NO_FAILOVER)
     old, new = servers.all
-    old.environment = released.environment(released.RELEASES["0.7.0"])
+    old.environment = released.environment()
     with servers, connect(new.address) as client:
         api = new.api()
         name = until(lambda: servers.leader_of(created := create(api)) is old and created)

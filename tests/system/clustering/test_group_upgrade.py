@@ -138,7 +138,7 @@ class Work:
 @pytest.mark.soak
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_groups_continue_through_a_rolling_upgrade(tmp_path):
-    before = released.environment(released.RELEASES["0.7.0"])
+    before = released.environment()
     servers = Servers(tmp_path, 3, {"cursors.stream.partitions": 1})
     for server in servers.all:
         server.environment = before

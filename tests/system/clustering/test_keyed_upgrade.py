@@ -1,4 +1,4 @@
-"""Keyed streams work after an upgrade, and while version 0.7 and current servers take turns at leading."""
+"""Keyed streams work after an upgrade, and while released and current servers take turns at leading."""
 
 import pytest
 import released
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.timeout(900)  # the released version may have to be bui
 @pytest.fixture(name="address", scope="module")
 def _address(tmp_path_factory):
     servers = Servers(tmp_path_factory.mktemp("keyed_upgrade"), 2, NO_FAILOVER)
-    servers.all[0].environment = released.environment(released.RELEASES["0.7.0"])
+    servers.all[0].environment = released.environment()
     with servers:
         yield servers.all[1].address
 

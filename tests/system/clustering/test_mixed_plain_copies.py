@@ -1,4 +1,4 @@
-"""Servers of release 0.7.0 and current ones recognize each other's copies of messages with `nats-plain`."""
+"""Released servers and current ones recognize each other's copies of messages with `nats-plain`."""
 
 import pytest
 import released
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.timeout(900)  # the released version may have to be bui
 def test_each_message_is_stored_once_whichever_version_publishes_and_leads(tmp_path):
     servers = Servers(tmp_path, 3, {"clustering.session.timeout": "60s"})
     old, new = servers[0], servers[1]
-    old.environment = released.environment(released.RELEASES["0.7.0"])
+    old.environment = released.environment()
     with servers, sync.connect(new.address) as client, NatsClient(servers.nats_url()) as nats:
         client.create_stream("orders", replication_factor=3, nats_plain=True)
         arrived, expected = nats.subscribe("orders"), []

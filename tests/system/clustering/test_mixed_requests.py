@@ -28,8 +28,8 @@ class SecuredServers(Servers):
         return sync.connect(server.address, tls=self.access.context, token=self.access.token)
 
 
-@pytest.fixture(scope="module", params=released.ROLLING)
-def servers(request, tmp_path_factory):
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
     """The first server runs the release and is the controller."""
     directory = tmp_path_factory.mktemp("mixed")
     files = Files(directory / "files")
@@ -43,26 +43,9 @@ def servers(request, tmp_path_factory):
     )
     made = SecuredServers(directory, 3, config | NO_FAILOVER)
     made.access = SimpleNamespace(context=files.context("somebody"), token=token)
-    made[0].environment = released.environment(released.RELEASES[request.param])
-    made.release = request.param
+    made[0].environment = released.environment()
     with made:
         yield made
-
-
-def check_unknown_figures(cluster, name, release):
-    """What the released server cannot report is unknown, and not zero."""
-    readers = cluster.readers(name)
-    count = cluster.contents([name])[name, 0].messages
-    if release >= "0.8.0":
-        assert not readers.publishers_incomplete and None not in (count, cluster.status().broker("s0").disk)
-        return
-    (reason,) = readers.publishers_incomplete
-    assert "too old" in reason
-    if name == "old-leads":
-        assert (readers.sources, count) == (None, None)
-    else:
-        assert count is not None
-    assert cluster.status().broker("s0").disk is None
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -83,7 +66,8 @@ def test_commands_reach_a_leader_of_the_other_version(servers, name):
         assert [each.removed for each in cluster.purge_stream(name, before_offset=1)] == [1]
         assert sorted(cluster.delete_message(name, 3).erased_on) == ["s0", "s1", "s2"]
         assert not any(broker.problems for broker in cluster.status().brokers)
-        check_unknown_figures(cluster, name, servers.release)
+        assert not cluster.readers(name).publishers_incomplete
+        assert None not in (cluster.contents([name])[name, 0].messages, cluster.status().broker("s0").disk)
 
         with client.consumer(name, streams=[name], start="earliest") as messages:
             assert next(messages).offset == 1

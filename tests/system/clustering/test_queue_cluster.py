@@ -45,7 +45,7 @@ def test_state_of_an_old_release_is_used_rolled_back_and_erased(tmp_path):
         with Worker(api, stream, lease_ms=10_000, retry_delay_ms=1) as doomed:
             doomed.tell(start=doomed.offsets(2))
         wait_figures(api, stream, delayed=201, suspects=2, waiting=2)
-        api = restart(released.environment(released.RELEASES["0.7.0"]))
+        api = restart(released.environment())
         wait_figures(api, stream, delayed=201, waiting=2, dead=1)
         api = restart({})
         operate(api, "FinishUpgrade", cluster_pb2.FinishUpgradeRequest())

@@ -44,8 +44,7 @@ def test_released_cluster_is_recovered_from_one_server(tmp_path, version):
         assert api.FetchCursor(api_pb2.FetchCursorRequest(**CURSOR), timeout=10).offset == 7
         assert publish(api, "orders", b"secret new", ackPolicy=api_pb2.ALL).offset == len(VALUES)
         assert not any(b"secret " in each.read_bytes() for each in survivor.data_dir.rglob("*.log"))
-        rollback_version = max(version, released.ROLLING[0])
-        assert Operator(survivor).Status().upgrade.rollback_version == rollback_version
+        assert not Operator(survivor).Status().upgrade.finished
 
         if version >= "0.5.0":
             for server in former:
@@ -63,6 +62,6 @@ def test_released_cluster_is_recovered_from_one_server(tmp_path, version):
         # The upgrade is still open, so an earlier release can provide the new members.
         for server in former:
             shutil.rmtree(server.data_dir)
-            server.environment = released.environment(released.RELEASES[rollback_version]) | KEY
+            server.environment = released.environment() | KEY
             server.start()
         until(lambda: len(described(api, "orders").isr) == 3, alive=servers.alive)

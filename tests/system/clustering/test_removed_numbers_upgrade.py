@@ -1,4 +1,4 @@
-"""Servers with and without saved producer tables replicate to each other, and a rollback ignores the file."""
+"""Released and current servers pass the producer table of a purged log to each other, and can roll back."""
 
 import pytest
 import released
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.long
 def test_follower_catches_up_with_a_purged_log_of_another_release(tmp_path, is_leader_released):
     servers = Servers(tmp_path, 3, NO_FAILOVER)
     for server in servers.all:
-        server.environment = released.environment(released.RELEASES["0.7.0"])
+        server.environment = released.environment()
     with servers:
         stream = create(servers.any_api(), replicationFactor=3, segmentMaxBytes={"value": 500})
         leader = servers.leader_of(stream)
@@ -34,10 +34,10 @@ def test_follower_catches_up_with_a_purged_log_of_another_release(tmp_path, is_l
         follower.start()
         servers.wait_in_sync(stream, 3)
         assert publish(leader.api(), stream, ackPolicy="ALL").offset == 10
-        assert bool(list(leader.data_dir.glob("streams/*/0/producers"))) != is_leader_released
+        assert list(leader.data_dir.glob("streams/*/0/producers"))
 
         assert upgraded.stop() == 0
-        upgraded.environment = released.environment(released.RELEASES["0.7.0"])
+        upgraded.environment = released.environment()
         upgraded.start()
         servers.wait_in_sync(stream, 3)
         assert publish(upgraded.api(), stream, ackPolicy="ALL").offset == 11

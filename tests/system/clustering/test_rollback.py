@@ -1,4 +1,4 @@
-"""Three servers are upgraded under load and go back to the two previous releases, at each stage.
+"""Three servers are upgraded under load and go back to the previous release, at each stage.
 
 `make test-all` runs one combination, and `make test-long` all of them.
 """
@@ -26,12 +26,11 @@ from liftbridge.proto import api_pb2
 
 STAGES = ("midway", "upgraded", "finished")
 SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL}
-COMBINATIONS = list(itertools.product(released.ROLLING, STAGES, SIGNALS))
+COMBINATIONS = list(itertools.product(STAGES, SIGNALS))
 REPRESENTATIVE = [
-    ("0.9.0", "upgraded", "kill"),
-    pytest.param("0.7.0", "upgraded", "kill", marks=pytest.mark.long),
-    pytest.param("0.9.0", "midway", "stop", marks=pytest.mark.long),
-    pytest.param("0.9.0", "finished", "kill", marks=pytest.mark.long),
+    ("upgraded", "kill"),
+    pytest.param("midway", "stop", marks=pytest.mark.long),
+    pytest.param("finished", "kill", marks=pytest.mark.long),
 ]
 MORE = soak(3, 30)  # messages that have to be acked in each stream before the next step
 PARTITIONS = 3
@@ -184,9 +183,9 @@ def start(servers, environment):
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)  # the released version may have to be built first
-@pytest.mark.parametrize(("version", "stage", "how"), soak(REPRESENTATIVE, COMBINATIONS))
-def test_rollback_loses_no_acked_message(tmp_path, version, stage, how):
-    old = released.environment(released.RELEASES[version])
+@pytest.mark.parametrize(("stage", "how"), soak(REPRESENTATIVE, COMBINATIONS))
+def test_rollback_loses_no_acked_message(tmp_path, stage, how):
+    old = released.environment()
     servers = Servers(tmp_path, 3, {"cursors.stream.partitions": 1, "clustering.min.insync.replicas": 2})
     for server in servers.all:
         server.environment = old
@@ -208,12 +207,12 @@ def test_rollback_loses_no_acked_message(tmp_path, version, stage, how):
             with client.consumer("group", streams=["before"], start="earliest") as consumer:
                 next(consumer)
         status = Operator(servers[0]).Status().upgrade
-        assert status.rollback_version == ("" if stage == "finished" else version)
+        assert status.rollback_version == ("" if stage == "finished" else released.VERSION)
 
         if stage == "finished":
             stop(upgraded, how)
             for server in upgraded:
-                released.assert_refuses(server, version)
+                released.assert_refuses(server)
         else:
             # A planned rollback takes one server at a time. A crash takes all.
             for group in [[server] for server in upgraded] if how == "stop" else [upgraded]:
@@ -245,7 +244,7 @@ def test_stub_publisher_continues_and_numbers_by_key_survive_each_restart(tmp_pa
             numbered.append(results(publish_numbered(server, stream)))
 
     numbered = []
-    old = released.environment(released.RELEASES["0.7.0"])
+    old = released.environment()
     servers = Servers(tmp_path, 3, {"clustering.min.insync.replicas": 2})
     for server in servers.all:
         server.environment = old
@@ -254,7 +253,7 @@ def test_stub_publisher_continues_and_numbers_by_key_survive_each_restart(tmp_pa
         with contextlib.closing(StubPublisher(servers, stream)) as publisher:
             publisher.wait()
             restart_each({}, "stop")
-            assert Operator(servers[0]).Status().upgrade.rollback_version == "0.7.0"
+            assert Operator(servers[0]).Status().upgrade.rollback_version == released.VERSION
             restart_each(old, "kill")
             restart_each({}, "stop")
             Operator(servers[0]).FinishUpgrade()
@@ -272,7 +271,7 @@ def test_stub_publisher_continues_and_numbers_by_key_survive_each_restart(tmp_pa
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_stub_publisher_and_slow_member_lose_nothing_in_an_upgrade_and_its_rollback(tmp_path):
-    old = released.environment(released.LATEST)
+    old = released.environment()
     servers = Servers(tmp_path, 3, {"cursors.stream.partitions": 1, "clustering.min.insync.replicas": 2})
     for server in servers.all:
         server.environment = old

@@ -21,14 +21,14 @@ pytestmark = [
 
 
 class SecuredNetwork(Network):
-    """Three servers with mutual TLS. The first runs 0.7.0, and only `admin` has rights."""
+    """Three servers with mutual TLS. The first runs the previous release, and only `admin` has rights."""
 
     def __init__(self, directory):
         self.files = files = Files(directory / "files")
         files.write_policy(*all_rules("admin", "t"))
         config = files.config(clustering_tls_ca=str(files.directory / "ca.pem"))
         super().__init__(directory, 3, config | NO_FAILOVER, machines=False)
-        self[0].environment |= released.environment(released.RELEASES["0.7.0"])
+        self[0].environment |= released.environment()
 
     def wait_members(self, count):
         for api in (self.files.api(server, "admin") for server in self.all):

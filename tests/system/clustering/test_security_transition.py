@@ -257,13 +257,11 @@ def test_client_certificates_are_optional_during_their_transition(tmp_path):
         assert "TLS" in run_command(*status).err
 
 
-@pytest.mark.parametrize("version", released.ROLLING)
-def test_the_first_restart_of_a_transition_may_be_an_upgrade(tmp_path, version):
-    """Servers of earlier releases check only the first of two proofs, which covers the second."""
+def test_the_first_restart_of_a_transition_may_be_an_upgrade(tmp_path):
     cluster = Cluster(tmp_path)
     turn_on, change_secret = cluster.printed()
     for server in cluster.all:
-        server.environment = released.environment(released.RELEASES[version])
+        server.environment = released.environment()
         server.config["clustering.secret.file"] = turn_on["clustering.secret.file"]
     del turn_on["transition.accept.no.secret"]
     with cluster:

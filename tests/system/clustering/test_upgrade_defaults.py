@@ -113,7 +113,7 @@ class Shop:
 @pytest.mark.soak
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_nothing_is_lost_and_no_retention_becomes_shorter(tmp_path):
-    old = released.environment(released.RELEASES["0.9.0"])
+    old = released.environment()
     servers = SecuredServers(tmp_path)
     for server in servers.all:
         server.environment = old

@@ -8,7 +8,6 @@ import released
 from debian_roots import BUILD_TIMEOUT
 from deploy_tools import DEPLOY, long_test, require_root
 
-PREVIOUS_RELEASE = "d92c7d8"
 CONFIGURATION = "etc/liftbridge/liftbridge.yaml"
 
 pytestmark = [long_test, pytest.mark.timeout(BUILD_TIMEOUT)]
@@ -21,8 +20,8 @@ def package():
 
 
 def test_installation_upgrade_and_purge(package):
-    released.require_commit(PREVIOUS_RELEASE)
-    previous = machines.package_of_commit(PREVIOUS_RELEASE)
+    released.require_commit(released.LATEST)
+    previous = machines.package_of_commit(released.LATEST)
     files = {"/root/test": DEPLOY / "deb" / "test", "/root/old.deb": previous, "/root/new.deb": package}
     with machines.booted("logs-1", files) as machine:
         assert "the package works" in machine.run("/root/test /root/old.deb /root/new.deb").stdout

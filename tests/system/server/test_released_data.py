@@ -81,7 +81,7 @@ def stored(api):
 
 @pytest.mark.timeout(600)  # the released version may have to be built first
 def test_data_of_the_released_version_is_complete_after_an_upgrade(tmp_path):
-    server = Server(tmp_path, CONFIG, environment={**released.environment(), **KEY})
+    server = Server(tmp_path, CONFIG, environment={**released.environment("b2ea1f6"), **KEY})
     with server:
         fill(server.api())
         before = stored(server.api())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import time
 import uuid
 
@@ -12,7 +11,7 @@ import pytest
 import released
 from calls import NatsClient, create, publish, read, read_all, refused
 from erasure_support import RUN_COMMANDS, command, files_with
-from harness import Server, run_command, run_python
+from harness import Server, run_python
 from mirroring import wait_copied, write_sources
 from queue_calls import Worker
 from record_batches import as_messages, read_both_ways
@@ -143,18 +142,3 @@ def assert_tables(server, folder):
     assert done.status == 0, done.err
     for *_, file in tables:
         assert len((folder / file).read_text().splitlines()) == 1 + len(ENTRIES)
-
-
-@pytest.mark.long
-def test_messages_are_copied_from_a_server_and_a_backup_of_the_older_release(tmp_path):
-    environment = released.environment("47171e5")
-    backup = str(tmp_path / "older-backup")
-    with Server(tmp_path / "source", environment=environment) as source:
-        api = source.api()
-        publish_entries(api, create(api, "old"), ENTRIES)
-        assert_copies(source, tmp_path)
-        publish_entries(api, create(api, "valid"), VALID)
-        words = "backup", "valid", "-o", backup, "--server", source.address
-        assert run_command(*words, environment=os.environ | environment).status == 0
-        command(source, "restore", backup, "--as", "restored", "--subject", "restored")
-        assert_contains(read_all(api, "restored"), VALID)

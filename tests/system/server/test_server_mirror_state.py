@@ -44,8 +44,8 @@ class Pair(NamedTuple):
 
 
 @contextmanager
-def running(directory, source_config=CURSORS, source_environment=KEY, target_config=CURSORS):
-    with Server(directory / "source", source_config, environment=source_environment) as source:
+def running(directory, source_config=CURSORS, target_config=CURSORS):
+    with Server(directory / "source", source_config, environment=KEY) as source:
         sources = write_sources(directory / "sources.yaml", eu={"servers": [source.address]})
         with (
             Server(
@@ -274,14 +274,11 @@ def test_login_without_rights_on_dead_letters_can_catch_up_and_gets_a_warning(tm
 
 
 def test_what_cannot_be_copied_is_reported_before_the_mirror_exists(tmp_path):
-    with running(tmp_path, source_environment=released.environment("d92c7d8"), target_config={}) as pair:
+    with running(tmp_path, target_config={}) as pair:
         name, warnings = with_jobs_in_each_state(pair.there), []
         pair.there.set_cursor("mine", name, 0, 1)
         pair.mirror(name, warn=lambda text: warnings.append((text, column(pair.target, name, "next"))))
-        assert [("no cursors" in text, "no work queues" in text, exists) for text, exists in warnings] == [
-            (True, False, {}),
-            (False, True, {}),
-        ]
+        assert [("no cursors" in text, exists) for text, exists in warnings] == [(True, {})]
         promotion = pair.here.cluster.promote(name, catch_up=MINUTE)
         assert promotion.consumer_state_time is None
         assert any("skips its backlog" in each for each in promotion.warnings)

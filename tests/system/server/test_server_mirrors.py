@@ -286,7 +286,7 @@ def test_mirror_logs_in_with_a_certificate_in_files_from_windows(tmp_path):
 
 @pytest.mark.long
 def test_source_may_be_the_released_version(tmp_path):
-    old = Server(tmp_path / "source", environment=released.environment("820495f"))
+    old = Server(tmp_path / "source", environment=released.environment())
     with old as source, target_of(source, tmp_path) as target:
         pair, there = Pair(source, target), source.api()
         name = create(there)

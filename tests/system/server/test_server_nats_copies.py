@@ -4,7 +4,6 @@ from datetime import timedelta
 
 import grpc
 import pytest
-import released
 from calls import TIMEOUT, NatsClient, create, fresh, nullable, publish, read, read_all, refused
 from chaos.proxy import Proxies
 from harness import Nats, Server, run_command
@@ -128,8 +127,7 @@ def test_load_balance_group_needs_its_copies(server):
         create(server.api(), group="workers", natsCopies=nullable(False))
 
 
-@pytest.mark.timeout(900)  # the released version may have to be built first
-def test_backups_and_mirrors_keep_the_setting_after_an_upgrade_from_a_release_without_it(server, tmp_path):
+def test_backups_and_mirrors_keep_the_setting(server, tmp_path):
     def restore(name):
         return run_command("restore", file, "--as", name, "--subject", name, "--server", target.address)
 
@@ -137,10 +135,6 @@ def test_backups_and_mirrors_keep_the_setting_after_an_upgrade_from_a_release_wi
     publish(server.api(), stream, b"first")
     assert run_command("backup", stream, "-o", file, "--server", server.address).status == 0
     config = write_sources(tmp_path / "sources.yaml", eu={"servers": [server.address]})
-    with Server(
-        tmp_path / "target", config, environment=released.environment(released.RELEASES["0.5.0"])
-    ) as target:
-        assert restore("early").status == 0
     with Server(tmp_path / "target", config) as target, sync.connect(target.address) as client:
         assert restore("restored").status == 0
         client.cluster.create_mirror(stream, "eu")

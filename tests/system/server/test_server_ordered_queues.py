@@ -6,11 +6,9 @@ from collections import defaultdict
 from datetime import timedelta
 
 import pytest
-import released
 import trio
 from calls import fresh, until
 from harness import Server, run_command
-from mirroring import write_sources
 from queue_support import GROUP, counted
 
 import liftbridge.client as lc
@@ -19,7 +17,6 @@ from liftbridge.client import sync
 pytestmark = pytest.mark.quick
 
 CURSORS = {"cursors.stream.partitions": 2}
-MINUTE = timedelta(minutes=1)
 
 
 @pytest.fixture(scope="module")
@@ -185,30 +182,3 @@ def test_backup_keeps_the_order_and_the_waiting_jobs(source, client, tmp_path):
     assert command(source, "backup", name, "-o", file).status == 0
     assert command(source, "restore", file, "--as", copy).status == 0
     assert_backlog_is_kept(client, copy)
-
-
-@pytest.mark.long
-def test_order_is_refused_or_reported_until_the_server_is_upgraded(source, client, tmp_path):
-    old, name, file = (
-        released.environment(released.RELEASES["0.5.0"]),
-        with_backlog(client),
-        str(tmp_path / "backup"),
-    )
-    assert "is ordered" in command(source, "backup", name, "-o", f"{file}.old", environment=old).err
-    command(source, "backup", name, "-o", file)
-    assert "newer version" in command(source, "restore", file, "--as", fresh(), environment=old).err
-
-    def assert_unsupported(refusal):
-        with sync.connect(target.address) as there:
-            with pytest.raises(lc.RpcError, match=refusal):
-                there.work(with_keys(there, "a"), lambda _: pytest.fail("it ran"), group=GROUP, ordered=True)
-            assert "ordered queue 'g'" in command(target, "restore", file, "--as", copy := fresh()).err
-            assert there.cluster.queues(copy) == []
-
-    config = CURSORS | write_sources(tmp_path / "sources.yaml", eu={"servers": [source.address]})
-    with Server(tmp_path / "target", config, environment=old) as target:
-        assert_unsupported("no ordered queues")
-    with Server(tmp_path / "target", config) as target, sync.connect(target.address) as there:
-        there.cluster.create_mirror(name, "eu")
-        there.cluster.promote(name, catch_up=MINUTE)
-        assert_backlog_is_kept(there, name)
