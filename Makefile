@@ -28,14 +28,14 @@ help:
 	@echo "make test-long  soak tests at full length, and upgrades and rollbacks of each released version"
 	@echo "make mutants  list the mutations of MUTANTS='liftbridge.core.raft.quorum.*' that no test detects"
 	@echo "make torture test the log under kills, disk errors and power loss, for about an hour"
-	@echo "make sim     run the protocol cores in SEEDS=10000 simulated clusters; KIND=consensus runs only Raft"
+	@echo "make sim     run the Raft core in SEEDS=10000 simulated clusters"
 	@echo "make search  run the real server under faults in virtual time, for MINUTES=60 of CPU time;"
 	@echo "             KIND=all, matrix, random, damage, groups, nats, interest, isolation, acked, distance or repeat"
 	@echo "make planted-bugs  plant bugs in the real code, and check that each is found; BUGS= selects some"
 	@echo "make chaos   run real servers under faults, and check the clients' history;"
 	@echo "             KIND=cluster, mirrors, nats, busy-machine or disk"
 	@echo "make model   compare real servers with a model over MINUTES=60 of random steps"
-	@echo "make sim-bugs  break protocol rules, and check that the simulation detects each one"
+	@echo "make sim-bugs  break rules of Raft, and check that the simulation detects each one"
 	@echo "make compatibility  run the tests of each documented feature, write docs/reference/compatibility.md"
 	@echo "make screenshots  write screenshots of the console to build/console and docs/images; needs Chromium"
 	@echo "make fuzz    fuzz every parser of untrusted input for FUZZ_SECONDS=60 each"
@@ -113,14 +113,13 @@ torture: $(VENV)/.test
 	  tests/log/test_log_kill_everywhere.py tests/log/test_log_errors_everywhere.py tests/log/test_log_open_files.py \
 	  tests/log/test_log_begin_disk.py tests/log/test_log_kill9.py tests/log/test_log_machine.py \
 	  tests/log/test_log_compaction_machine.py tests/log/test_log_replica.py \
-	  tests/sim/test_sim_cluster.py tests/sim/test_sim_consensus.py
+	  tests/sim/test_sim_consensus.py
 
 # The seeds rotate through the profiles. Runs are deterministic, so raise FIRST to explore new ones.
 SEEDS ?= 10000
 FIRST ?= 0
-sim: KIND = cluster
 sim: build
-	$(BIN)/liftbridge sim $(KIND) --seed $(FIRST) --seeds $(SEEDS)
+	$(BIN)/python tests/sim/simulate.py --seed $(FIRST) --seeds $(SEEDS)
 
 # MINUTES is the CPU time of all workers together, and 0 means no limit. A search continues where the last one stopped.
 search planted-bugs: MINUTES = 60

@@ -17,6 +17,7 @@ def test_each_package_has_a_folder_of_tests():
     assert folders_with("**/test_*.py", TESTS) == packages | {
         "layout",
         "planted",
+        "sim",
         "support",
         "system",
         "virtual",

@@ -1,4 +1,4 @@
-"""Bugs in deduplication, producer numbers and the direct path, which `liftbridge sim` does not simulate."""
+"""Bugs in deduplication, producer numbers and the direct path."""
 
 from planted_bug import Bug, Edit
 

@@ -1,7 +1,7 @@
 """How many seeds the simulation needs to notice each broken rule of `broken_rules.py`.
 
-A process of its own breaks the rule and runs seeds, of Raft alone or of whole clusters, until one finds a
-problem. `make sim-bugs` prints a table, and fails if a broken rule stays unnoticed.
+A process of its own breaks the rule and runs seeds until one finds a problem. `make sim-bugs` prints a
+table, and fails if a broken rule stays unnoticed.
 """
 
 from __future__ import annotations
@@ -17,10 +17,9 @@ from dataclasses import dataclass
 from functools import partial
 
 from broken_rules import RULES, Rule
+from raft_simulator.seeds import runs
 
-from liftbridge.sim.seeds import runs
-
-_VALUES = re.compile(r"(?<!J-\d\d): .*")  # behind what is wrong
+_VALUES = re.compile(r": .*")  # behind what is wrong
 
 
 @dataclass(frozen=True)
@@ -52,7 +51,7 @@ def search(rule: Rule, seeds: int, first: int = 0, profile: str = "") -> Outcome
 def run_broken(rule: Rule, seeds: int, first: int, profile: str) -> None:
     """Break a rule in this process, and print the first problem as JSON."""
     rule.break_it()
-    for result in runs(rule.kind, first, seeds, profile or None):
+    for result in runs(first, seeds, profile or None):
         if result.problem:
             print(json.dumps([result.seed - first + 1, result.profile, result.problem]))
             return
@@ -75,7 +74,7 @@ def table(outcomes: list[Outcome]) -> str:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Break rules of the protocols; simulated runs must notice.")
+    parser = argparse.ArgumentParser(description="Break rules of Raft; simulated runs must notice.")
     parser.add_argument("--only", metavar="NAME", action="append", choices=RULES, help="only this rule")
     parser.add_argument("--seeds", metavar="N", type=int, default=3000, help="give up after so many (3000)")
     parser.add_argument("--first", metavar="N", type=int, default=0, help="begin with this seed (0)")

@@ -5,9 +5,19 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from dataclasses import replace
+from pathlib import Path
 from random import Random
 
 import pytest
+from harness import run_python
+from raft_simulator.disk import FsyncLatencySettings, SimulatedDisk
+from raft_simulator.faults import PROFILES, RaftFaultInjector
+from raft_simulator.host import RaftHost
+from raft_simulator.scheduler import SECOND, EventScheduler
+from raft_simulator.seeds import SimulationTotals, runs
+from raft_simulator.simulation import run
+from raft_simulator.storage import RaftStorage
 from rounds import soak
 
 from liftbridge.core.raft import (
@@ -19,16 +29,8 @@ from liftbridge.core.raft import (
     RaftStateSnapshot,
     SnapshotMeta,
 )
-from liftbridge.sim.disk import FsyncLatencySettings, SimulatedDisk
-from liftbridge.sim.raft.faults import PROFILES, RaftFaultInjector
-from liftbridge.sim.raft.host import RaftHost
-from liftbridge.sim.raft.simulation import RaftSimulation
-from liftbridge.sim.raft.storage import RaftStorage
-from liftbridge.sim.scheduler import SECOND, EventScheduler
-from liftbridge.sim.seeds import SimulationTotals, profile_of, runs
 
-run = RaftSimulation.run
-
+HERE = Path(__file__).parent
 SEEDS = soak(10, 20)  # of each profile
 
 
@@ -37,7 +39,7 @@ SEEDS = soak(10, 20)  # of each profile
 @pytest.mark.soak
 def test_simulated_raft_groups_keep_the_invariants(profile):
     total = SimulationTotals()
-    for result in runs("consensus", 10_000, SEEDS, profile):
+    for result in runs(10_000, SEEDS, profile):
         assert not result.problem, result.report()
         total.add(result)
     # Else all would be well because nothing happens.
@@ -62,17 +64,24 @@ def test_every_profile_gives_a_different_run():
 def test_run_is_equal_in_every_process():
     """The other process has a different hash seed, so its sets have another order."""
     program = (
-        "from liftbridge.sim.raft.simulation import RaftSimulation\n"
-        "print([RaftSimulation.run(seed, 'everything', digest=True).digest for seed in range(4)])"
+        "from raft_simulator.simulation import run\n"
+        "print([run(seed, 'everything', digest=True).digest for seed in range(4)])"
     )
     environment = {**os.environ, "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"}
-    output = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=HERE, env=environment, text=True)
     assert output == f"{[run(seed, 'everything', digest=True).digest for seed in range(4)]}\n"
 
 
 def test_seeds_cover_all_profiles():
-    assert [profile_of("consensus", seed) for seed in range(6)] == list(PROFILES)
-    assert [result.profile for result in runs("consensus", 6, 6, None)] == list(PROFILES)
+    assert [result.profile for result in runs(6, 6, None)] == list(PROFILES)
+
+
+def test_program_prints_the_trace_and_the_totals(tmp_path):
+    arguments = "--seed", 5, "--profile", "power", "--trace"
+    done = run_python(HERE / "simulate.py", *arguments, folder=tmp_path, seconds=110)
+    *trace, totals = done.out.splitlines()
+    assert (done.status, tuple(trace)) == (0, run(5, "power", trace=True).trace)
+    assert totals.endswith("nothing found")
 
 
 def test_every_fault_of_every_profile_exists():
@@ -94,14 +103,12 @@ def test_finding_has_a_description_and_a_command(monkeypatch):
     assert "its disk" in result.problem
     text = result.report()
     assert text.startswith(f"seed 0, profile network: {result.problem}\n")
-    assert text.endswith("again: liftbridge sim consensus --seed 0 --profile network --trace")
+    assert text.endswith("again: tests/python tests/sim/simulate.py --seed 0 --profile network --trace")
     assert any("take " in line for line in result.trace)
     assert run(0, "network") == result
 
 
 def _moved(ready, votes):
-    from dataclasses import replace
-
     later = [message for message in ready.later if message not in votes]
     return replace(ready, messages=[*ready.messages, *votes], later=later)
 

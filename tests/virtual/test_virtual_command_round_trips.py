@@ -18,7 +18,7 @@ VISITS_NONE = {
         ("context save", "context list", "context show", "context use", "context delete"), OFFLINE
     ),
     **dict.fromkeys(("token create", "token list", "token revoke"), OFFLINE),
-    **dict.fromkeys(("import", "recover", "log dump", "log repair", "sim", "cheat", "completion"), OFFLINE),
+    **dict.fromkeys(("import", "recover", "log dump", "log repair", "cheat", "completion"), OFFLINE),
     **dict.fromkeys(("append", "history", "explain", "stream publish-again", "queue drop"), ONE_PARTITION),
     **dict.fromkeys(("cluster upgrade finish", "cluster upgrade hold"), SERVERS_ONLY),
     "dev": "It starts servers on this machine.",

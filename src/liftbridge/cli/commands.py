@@ -35,7 +35,6 @@ COMMANDS = {
     "import": ("transfer.importing", "import the data of the original Liftbridge server"),
     "recover": ("servers.recover", "make a cluster of one from a surviving data directory"),
     "log": ("logs.log", "verify, dump and repair log files; no server is needed"),
-    "sim": ("servers.sim", "run the protocol cores under simulated faults; no server is needed"),
     "cheat": ("shell.cheat", "print examples of the most common commands"),
     "completion": ("shell.completion", "print a completion script for bash, zsh or fish"),
 }

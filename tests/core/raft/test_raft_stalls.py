@@ -1,4 +1,4 @@
-"""Stalled clusters that the simulator found (`liftbridge sim`), each reproduced in a few steps."""
+"""Stalled clusters that the simulator found (`make sim`), each reproduced in a few steps."""
 
 from __future__ import annotations
 

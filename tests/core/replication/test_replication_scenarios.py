@@ -2,7 +2,7 @@
 
 A name such as `test_r01_...` gives the id of the failure, here W-R01. Two of them need real servers and are
 tested in tests/system/clustering: W-R14 in test_cluster.py, W-R16 in test_deposed_leader.py. W-R18 and W-R19
-are in tests/sim/broken_rules.py.
+are planted bugs in tests/planted/replication.py.
 
     W-R01  after two failovers, a returning leader keeps a message that the others lack
     W-R02  a follower that asks before the new leader listens truncates to its old high watermark and

@@ -1,1 +1,1 @@
-"""The commands that run servers: `server`, `dev`, and the simulator `sim`."""
+"""The commands that run servers: `server` and `dev`."""

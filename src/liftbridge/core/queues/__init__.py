@@ -1,4 +1,4 @@
-"""The state machine of work queues. It does no I/O, so simulations can run it.
+"""The state machine of work queues. It does no I/O.
 
 - `leases.py` tracks which worker holds which job and applies their results. `core.py` builds on it, and
   decides which messages to read (`reads.py`) and deliver.

@@ -10,7 +10,7 @@ Invariants:
 - Delayed jobs, and those that wait for their key (`order.py`), do not count towards `max_open`.
 - A delayed job is delivered only after its removal from its span (`spans.py`) has been stored.
 
-Tests: tests/core/queues/test_queue_core.py, tests/sim/test_sim_cluster.py.
+Tests: tests/core/queues/test_queue_core.py.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ Invariants:
 - A worker's death counts as a failed delivery of a job only if the worker cannot have been running any other.
 - In an ordered queue, a job that a worker may be running is not taken back before the worker's lease ends.
 
-Tests: tests/core/queues/test_queue_core.py, tests/sim/test_sim_cluster.py.
+Tests: tests/core/queues/test_queue_core.py.
 """
 
 from __future__ import annotations

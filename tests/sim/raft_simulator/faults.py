@@ -3,19 +3,25 @@
 Purely random faults rarely hit the critical moments, so many faults choose their target: a leader is cut off
 with one follower right after an append, a process dies right after sending a certain message, an election
 starts during another one, or old messages arrive after a restart.
+
+Each run enables a random subset of the faults of its profile, with random weights, because faults would mask
+each other if all were always enabled. Faults are drawn in the order of their names, so renaming one changes
+the run of every seed.
+
+Invariant: every fault can be repaired. After `heal`, the cluster has to work again.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from liftbridge.core.raft import AppendEntriesReply, RaftMessageBase, SnapshotReply, VoteReply, VoteRequest
-from liftbridge.sim.faults import FaultScheduler
-from liftbridge.sim.raft.cluster import RaftCluster
-from liftbridge.sim.raft.host import TICK, RaftHost
-from liftbridge.sim.raft.machine import command
-from liftbridge.sim.scheduler import MILLISECOND
-from liftbridge.sim.world import SimulatedWorld
+from raft_simulator.cluster import RaftCluster
+from raft_simulator.host import TICK, RaftHost
+from raft_simulator.machine import command
+from raft_simulator.scheduler import MILLISECOND
+from raft_simulator.world import SimulatedWorld
 
 _NETWORK = (
     "isolate_leader", "isolate_one", "isolate_half", "one_way", "bridge", "weather", "replay", "mend",
@@ -43,6 +49,7 @@ _MEMBERS = (
     "hasty_changes",
 )
 _SNAPSHOTS = ("leave_behind", "leave_behind", "burst", "kill_after_snapshot")
+_REPAIRS = ("start", "mend", "go_on", "fast_disk")  # these undo other faults, and are always enabled
 PROFILES: Final[dict[str, tuple[str, ...]]] = {
     "network": _NETWORK,
     "crashes": (*_NETWORK, *_CRASHES),
@@ -62,22 +69,28 @@ _PROMISES = (
 )
 
 
-class RaftFaultInjector(FaultScheduler[RaftHost]):
-    """Injects the faults of one run into a simulated Raft cluster."""
+class RaftFaultInjector:
+    """Injects random faults into a simulated Raft cluster at random intervals.
 
-    SHARES = (0.25, 0.5, 0.9)
-    MEAN_INTERVALS_MS = (15, 30, 60, 120)
-    LOSS_RATES = (0.0, 0.0, 0.02, 0.1, 0.3)
-    DUPLICATION_RATES = (0.0, 0.0, 0.05, 0.3)
-    HOLD_RATES = (0.0, 0.0, 0.01, 0.1)
-    HOLD_RATE_AFTER_BURST = 0.02
-    MAX_LINK_DELAY = 150 * MILLISECOND
+    Attributes:
+        active: the names of the faults of this run, each repeated according to its weight.
+    """
 
     def __init__(self, world: SimulatedWorld, cluster: RaftCluster, profile: str) -> None:
-        super().__init__(world, cluster.hosts, PROFILES[profile])
+        self._world = world
         self._cluster = cluster
+        self._random = random = world.random
+        self._enabled = True
         self._last_client = 1000  # each command that a fault proposes has a client number of its own
-        random = self._random
+        faults = PROFILES[profile]
+        names = sorted(set(faults) - set(_REPAIRS))
+        share = random.choice((0.25, 0.5, 0.9))
+        chosen = [name for name in names if random.random() < share] or names
+        self.active = [name for name in chosen for _ in range(random.choice((1, 1, 2, 4)))]
+        repairs = [name for name in _REPAIRS if name in faults]
+        count = max(2, len(self.active) // random.choice((2, 3, 5)))
+        self.active += [random.choice(repairs) for _ in range(count if repairs else 0)]
+        self._mean_interval = random.choice((15, 30, 60, 120)) * MILLISECOND
         if profile in ("members", "everything"):
             self.active += ["tend"] * random.choice((1, 3, 6))
         self._weather()
@@ -89,37 +102,137 @@ class RaftFaultInjector(FaultScheduler[RaftHost]):
         if random.random() < 0.7:  # in every profile, a disk may be restored from a backup
             self._later(self._random_below(500) * MILLISECOND, self._back_up)
 
+    def heal(self) -> None:
+        """Stop injecting faults, repair the network, disks and clocks, and start every host."""
+        self._enabled = False
+        world = self._world
+        world.log_event("heal")
+        self._mend()
+        conditions = world.network.conditions
+        conditions.loss = conditions.double = conditions.late = conditions.hold = 0.0
+        conditions.delay_from = 200
+        conditions.delay_to = 2_000
+        for disk in world.disks:
+            disk.full = False
+            disk.speed.slow = 0.0
+            disk.crash_after(-1)
+        for clock in world.clocks:
+            clock.set_rate(1.0)
+        for host in self._cluster.hosts:
+            host.resume()
+            self._restart(host)
+
+    def _inject_next(self) -> None:
+        name = self._random.choice(self.active)
+        self._world.log_event("fault", name)
+        getattr(self, f"_{name}")()
+        self._later(self._random_below(2 * self._mean_interval), self._inject_next)
+
+    def _later(self, delay: int, action: Callable[..., None], *arguments: Any) -> None:
+        """Call `action` in `delay` microseconds, unless `heal` has been called by then."""
+        self._world.scheduler.after(delay, self._if_enabled, action, arguments)
+
+    def _if_enabled(self, action: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+        if self._enabled:
+            action(*arguments)
+
+    def _random_below(self, most: int) -> int:
+        return int(self._random.random() * most)
+
     # ---- hosts ----
 
-    def _host(self, node: RaftHost) -> RaftHost:
-        return node
+    def _one(self) -> RaftHost | None:
+        running = [host for host in self._cluster.hosts if host.core is not None]
+        return self._random.choice(running) if running else None
 
-    def _is_up(self, node: RaftHost) -> bool:
-        return node.core is not None
+    def _leader_or_one(self) -> RaftHost | None:
+        return self._leader() if self._random.random() < 0.5 else self._one()
+
+    def _host_numbers(self) -> list[int]:
+        return [host.number for host in self._cluster.hosts]
 
     def _leader(self) -> RaftHost | None:
         return self._cluster.leader or self._one()
 
-    def _resume(self, node: RaftHost) -> None:
-        node.resume()
-
-    def _restart(self, node: RaftHost) -> None:
+    def _restart(self, host: RaftHost) -> None:
         """Start a host that is down. If its disk is damaged, it rejoins as a new node."""
-        if node.runs or node.node is None:
+        if host.runs or host.node is None:
             return
-        if not node.start():
-            self._cluster.wiped.add(node.node)
-            self._cluster.join(node)
+        if not host.start():
+            self._cluster.wiped.add(host.node)
+            self._cluster.join(host)
 
-    def _restart_later(self, node: RaftHost) -> None:
-        self._later(int(self._random.random() ** 2 * 300 * MILLISECOND), self._restart, node)
+    def _restart_later(self, host: RaftHost) -> None:
+        self._later(int(self._random.random() ** 2 * 300 * MILLISECOND), self._restart, host)
 
     # ---- network ----
 
-    def _isolate(self, node: RaftHost | None) -> None:
-        if node is not None:
-            self._world.network.isolate([node.number])
-            self._maybe_reconnect(node.number)
+    def _weather(self) -> None:
+        """Draw new delays and fault rates for the whole network."""
+        random = self._random
+        conditions = self._world.network.conditions
+        conditions.loss = random.choice((0.0, 0.0, 0.02, 0.1, 0.3))
+        conditions.double = random.choice((0.0, 0.0, 0.05, 0.3))
+        conditions.late = random.choice((0.0, 0.05, 0.3))
+        conditions.hold = random.choice((0.0, 0.0, 0.01, 0.1))
+        conditions.hold_from, conditions.hold_to = random.choice(
+            ((20_000, 200_000), (100_000, 1_000_000), (300_000, 2_000_000))
+        )
+        conditions.delay_to = random.choice((1_000, 3_000, 10_000, 30_000))
+
+    def _hold(self) -> None:
+        """For a short time, hold back most messages, so that they are outdated when they arrive."""
+        conditions = self._world.network.conditions
+        conditions.hold = 0.6
+        self._later(self._random_below(60 * MILLISECOND), setattr, conditions, "hold", 0.02)
+
+    def _isolate_leader(self) -> None:
+        self._isolate(self._leader())
+
+    def _isolate_one(self) -> None:
+        self._isolate(self._one())
+
+    def _isolate_half(self) -> None:
+        numbers = range(len(self._world.disks))
+        self._world.network.isolate(self._random.sample(numbers, len(numbers) // 2))
+
+    def _one_way(self) -> None:
+        numbers = self._host_numbers()
+        source = self._random.choice(numbers)
+        targets = self._random.sample(numbers, self._random.randint(1, len(numbers)))
+        if self._random.random() < 0.5:
+            self._world.network.cut([source], targets)
+        else:
+            self._world.network.cut(targets, [source])
+
+    def _bridge(self) -> None:
+        """Split the nodes into two halves, and leave one host connected to both."""
+        numbers = self._host_numbers()
+        self._random.shuffle(numbers)
+        middle = 1 + len(numbers) // 2
+        self._world.network.separate(numbers[1:middle], numbers[middle:])
+
+    def _slow_link(self) -> None:
+        numbers = self._host_numbers()
+        source = self._random.choice(numbers)
+        target = self._random.choice(numbers)
+        self._world.network.slow(source, target, self._random_below(150 * MILLISECOND))
+
+    def _replay(self) -> None:
+        self._world.network.replay(self._random.choice((5, 30, 100)))
+
+    def _reconnect(self, number: int) -> None:
+        all_hosts = range(len(self._world.disks))
+        self._world.network.mend([number], all_hosts)
+        self._world.network.mend(all_hosts, [number])
+
+    def _mend(self) -> None:
+        self._world.network.heal()
+
+    def _isolate(self, host: RaftHost | None) -> None:
+        if host is not None:
+            self._world.network.isolate([host.number])
+            self._maybe_reconnect(host.number)
 
     def _maybe_reconnect(self, number: int) -> None:
         if self._random.random() < 0.6:
@@ -237,6 +350,44 @@ class RaftFaultInjector(FaultScheduler[RaftHost]):
 
     # ---- crashes ----
 
+    def _crash(self, host: RaftHost | None, power: bool) -> None:
+        """Kill a host or cut its power, and usually schedule its restart."""
+        if host is not None:
+            host.crash(power=power)
+            if self._random.random() < 0.7:
+                self._restart_later(host)
+
+    def _crash_all(self, *, power: bool) -> None:
+        for host in self._cluster.hosts:
+            if host.runs:
+                host.crash(power=power)
+                self._restart_later(host)
+
+    def _kill_leader(self) -> None:
+        self._crash(self._leader(), power=False)
+
+    def _kill_one(self) -> None:
+        self._crash(self._one(), power=False)
+
+    def _kill_all(self) -> None:
+        self._crash_all(power=False)
+
+    def _kill_in_turn(self) -> None:
+        self._crash_in_turn(power=False)
+
+    def _start(self) -> None:
+        down = [each for each in self._cluster.hosts if not each.runs and each.node]
+        if down:
+            self._restart(self._random.choice(down))
+
+    def _start_all(self) -> None:
+        for host in self._cluster.hosts:
+            self._restart(host)
+
+    def _go_on(self) -> None:
+        for host in self._cluster.hosts:
+            host.resume()
+
     def _crash_in_turn(self, *, power: bool) -> None:
         """Crash a majority of the hosts, one after the other."""
         hosts = [host for host in self._cluster.hosts if host.runs]
@@ -277,6 +428,29 @@ class RaftFaultInjector(FaultScheduler[RaftHost]):
         self._later(5 * MILLISECOND, self._world.network.replay, 60, host.number)
 
     # ---- power and disks ----
+
+    def _power_leader(self) -> None:
+        self._crash(self._leader(), power=True)
+
+    def _power_one(self) -> None:
+        self._crash(self._one(), power=True)
+
+    def _power_all(self) -> None:
+        self._crash_all(power=True)
+
+    def _power_in_turn(self) -> None:
+        self._crash_in_turn(power=True)
+
+    def _power_fused(self) -> None:
+        self._kill_fused()  # at the crash, the host decides whether it is also a power loss
+
+    def _slow_disk(self) -> None:
+        """Slow down the syncs of one host, so that a power loss destroys more writes."""
+        host = self._one()
+        if host is not None:
+            speed = host.disk.speed
+            speed.slow = self._random.choice((0.2, 1.0))
+            speed.slow_to = self._random.choice((20_000, 100_000, 400_000))
 
     def _power_after_send(self) -> None:
         self._crash_triggers.append((self._random.choice(_PROMISES), True))

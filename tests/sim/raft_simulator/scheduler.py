@@ -23,7 +23,7 @@ class EventScheduler:
     that itself, usually with a generation number.
     """
 
-    __slots__ = ("_order", "_queue", "_stopped", "handled", "now")
+    __slots__ = ("_order", "_queue", "handled", "now")
 
     def __init__(self) -> None:
         self.now = 0
@@ -32,7 +32,6 @@ class EventScheduler:
         """The number of events that have happened."""
         self._queue: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._order = 0
-        self._stopped = False
 
     def after(self, delay: int, action: Callable[..., None], *arguments: Any) -> None:
         """Call `action(*arguments)` in `delay` microseconds, after all events already due at that time."""
@@ -44,21 +43,14 @@ class EventScheduler:
     def run(self, until: int) -> None:
         """Handle all events up to the absolute time `until`, and advance the time to it.
 
-        An exception in an event, or a call of `stop`, ends the loop early.
+        An exception in an event ends the loop early.
         """
         queue = self._queue
-        self._stopped = False
         while queue and queue[0][0] <= until:
             self.now, _, action, arguments = heappop(queue)
             self.handled += 1
             action(*arguments)
-            if self._stopped:
-                return
         self.now = max(self.now, until)
-
-    def stop(self) -> None:
-        """Make `run` return after the current event."""
-        self._stopped = True
 
     def __len__(self) -> int:
         return len(self._queue)

@@ -15,8 +15,8 @@ A sync covers the writes made before it began. It takes virtual time, and its ca
 process is still alive. `crash_after` kills the process within a sequence of writes, so that a crash can fall
 between any two of them.
 
-Invariant: data that a finished sync has covered is never lost, except through `flip`, `shorten` and `wipe`,
-which damage the disk on purpose.
+Invariant: data that a finished sync has covered is never lost, except through `flip` and `wipe`, which
+damage the disk on purpose.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
 
-from liftbridge.sim.scheduler import EventScheduler
+from raft_simulator.scheduler import EventScheduler
 
 
 class _DamagedRecord:
@@ -57,7 +57,7 @@ class FsyncLatencySettings:
     slow_to: int = 500_000
 
 
-_APPEND, _REPLACE, _CUT, _DELETE = range(4)
+_APPEND, _REPLACE, _CUT = range(3)
 Files = dict[str, list[Any]]
 _Write = tuple[int, str, int, Any]  # kind, file, position, record or records
 
@@ -83,9 +83,6 @@ class SimulatedDisk:
         """Return the records of a file as the process sees them. The next write may change the result."""
         return self._seen.get(name, ())
 
-    def names(self) -> list[str]:
-        return sorted(self._seen)
-
     def append(self, name: str, record: Any) -> None:
         """Append a record. Raises DiskFullError, InjectedCrashError."""
         self._write(_APPEND, name, len(self._seen.get(name, ())), record)
@@ -101,10 +98,6 @@ class SimulatedDisk:
     def cut(self, name: str, length: int) -> None:
         """Shorten a file to `length` records. Raises InjectedCrashError."""
         self._write(_CUT, name, length, None)
-
-    def delete(self, name: str) -> None:
-        """Remove a file, if it exists. Raises InjectedCrashError."""
-        self._write(_DELETE, name, 0, None)
 
     def sync(self, done: Callable[[], None]) -> None:
         """Start syncing all files, and call `done` when all earlier writes are durable."""
@@ -192,13 +185,6 @@ class SimulatedDisk:
             if position < len(files.get(name, ())):
                 files[name][position] = DAMAGED
 
-    def shorten(self, name: str, length: int) -> None:
-        """Silently drop the records of a file from `length` on. The process must be down."""
-        self._synced += len(self._unsynced)
-        self._unsynced.clear()
-        del self._seen[name][length:]
-        self._medium = {each: list(records) for each, records in self._seen.items()}
-
     def copy(self) -> Files:
         return {name: list(records) for name, records in self._seen.items()}
 
@@ -235,8 +221,5 @@ def _apply(files: Files, write: _Write) -> None:
             records.append(value)
     elif kind == _REPLACE:
         files[name] = list(value)
-    elif kind == _CUT:
-        if name in files:
-            del files[name][position:]
-    else:
-        files.pop(name, None)
+    elif name in files:
+        del files[name][position:]

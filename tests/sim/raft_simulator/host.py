@@ -10,7 +10,7 @@ Invariant: the host executes each `RaftReadyBatch` in order: it sends the messag
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from liftbridge.core.raft import (
     NodeId,
@@ -24,10 +24,13 @@ from liftbridge.core.raft import (
     SnapshotMeta,
     StoredRaftState,
 )
-from liftbridge.sim.disk import DiskFullError
-from liftbridge.sim.raft.machine import ChecksumStateMachine, StateMachine
-from liftbridge.sim.raft.storage import IDENTITY, JOURNAL, SNAPSHOT, DamagedJournalError, RaftStorage
-from liftbridge.sim.world import SimulatedWorld
+from raft_simulator.disk import DiskFullError
+from raft_simulator.machine import ChecksumStateMachine
+from raft_simulator.storage import IDENTITY, JOURNAL, SNAPSHOT, DamagedJournalError, RaftStorage
+from raft_simulator.world import SimulatedWorld
+
+if TYPE_CHECKING:
+    from raft_simulator.checks import RaftInvariantChecker
 
 TICK = 20_000  # microseconds
 _MAX_BUFFERED_MESSAGES = 200  # messages buffered for a suspended process, like a socket buffer
@@ -43,56 +46,6 @@ class PendingRead(NamedTuple):
 
     floor: int
     sequence: int
-
-
-class RaftHostCallbacks:
-    """The callbacks through which a workload observes a `RaftHost`. The defaults do nothing.
-
-    Attributes:
-        power: whether a crash during a write may also be a power loss.
-    """
-
-    def __init__(self, *, power: bool) -> None:
-        self.power = power
-
-    def started(self, host: RaftHost) -> None:
-        """Called when a process has created its core from the disk."""
-
-    def gone(self, host: RaftHost, *, power: bool) -> None:
-        """Called when a process has died. `power` is true after a power loss."""
-
-    def durable(self, node: NodeId, storage: RaftStorage, records: Sequence[Any]) -> None:
-        """Called when a sync has made more records durable."""
-
-    def ticked(self, host: RaftHost, core: RaftStateMachine) -> None:
-        """Called after a tick."""
-
-    def before(self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase) -> Any:
-        """Called before the core handles a message. The return value is passed to `stepped`."""
-
-    def stepped(self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase, before: Any) -> None:
-        """Called after the core has handled a message."""
-
-    def sent(self, host: RaftHost, message: RaftMessageBase) -> None:
-        """Called before a message is sent."""
-
-    def on_ready(self, host: RaftHost, core: RaftStateMachine, ready: RaftReadyBatch) -> None:
-        """Called with each `RaftReadyBatch`, before it is executed."""
-
-    def check_core(self, host: RaftHost, core: RaftStateMachine) -> None:
-        """Called whenever the state of the core may have changed."""
-
-    def idle(self, host: RaftHost, core: RaftStateMachine) -> None:
-        """Called when the core has no further `RaftReadyBatch`."""
-
-    def applies(self, host: RaftHost, core: RaftStateMachine, entry: RaftLogEntry) -> None:
-        """Called before an entry is applied."""
-
-    def applied(self, host: RaftHost) -> None:
-        """Called after the state machine has changed."""
-
-    def answered(self, host: RaftHost, core: RaftStateMachine, read: Any, index: int) -> None:
-        """Called when a linearizable read is answered."""
 
 
 class RaftHost:
@@ -112,25 +65,21 @@ class RaftHost:
 
     Arguments:
         where: returns the host number of a node.
-        machine: makes the state machine of a process.
-        tick: the time between ticks in microseconds.
     """
 
     def __init__(
         self,
         world: SimulatedWorld,
-        checks: RaftHostCallbacks,
+        checks: RaftInvariantChecker,
         options: RaftNodeOptions,
         snapshot_every: int,
         where: Callable[[NodeId], int | None],
-        machine: Callable[[], StateMachine] = ChecksumStateMachine,
-        tick: int = TICK,
     ) -> None:
         self.number = world.add_host()
         self.node: NodeId | None = None
         self.core: RaftStateMachine | None = None
         self.storage: RaftStorage | None = None
-        self.machine = machine()
+        self.machine = ChecksumStateMachine()
         self.stopped = False
         self.waiting: dict[int, tuple[int, Callable[[int | None], None]]] = {}
         self.snapshotting = False
@@ -145,8 +94,6 @@ class RaftHost:
         self._world = world
         self._checks = checks
         self._where = where
-        self._new_machine = machine
-        self._tick_time = tick
         self._process = 0
         self._lives = 0
         self._inbox: list[RaftMessageBase] = []
@@ -198,7 +145,7 @@ class RaftHost:
         """Create the core from the stored state."""
         assert self.storage is not None and self.node is not None
         stored: StoredRaftState = self.storage.stored()
-        self.machine = self._new_machine()
+        self.machine = ChecksumStateMachine()
         if stored.snapshot is not None:
             self.machine.restore(stored.snapshot.state)
             self._checks.applied(self)
@@ -209,7 +156,7 @@ class RaftHost:
         self.led = 0
         self.last_messages = {}
         self._checks.started(self)
-        self.clock.after(int(random.random() * self._tick_time), self._tick, self._process)
+        self.clock.after(int(random.random() * TICK), self._tick, self._process)
 
     def kill(self) -> None:
         self.crash(power=False)
@@ -223,7 +170,7 @@ class RaftHost:
             self.disk.power_loss()
         else:
             self.disk.kill()
-        self._gone(power=power)
+        self._gone()
 
     def stop(self) -> None:
         """Suspend the process until `resume` is called."""
@@ -242,7 +189,7 @@ class RaftHost:
         for message in inbox:
             self._take(message)
 
-    def _gone(self, *, power: bool) -> None:
+    def _gone(self) -> None:
         self._process += 1
         self.core = self.storage = None
         self.stopped = False
@@ -252,7 +199,6 @@ class RaftHost:
         self.waiting = {}
         for _, on_result in waiting.values():
             on_result(None)
-        self._checks.gone(self, power=power)
 
     def _died(self, error: Exception) -> None:
         """Crash after a failed write. An injected crash may also be a power loss; a full disk never is."""
@@ -265,7 +211,7 @@ class RaftHost:
     def _tick(self, process: int) -> None:
         if process != self._process:
             return
-        self.clock.after(self._tick_time, self._tick, process)
+        self.clock.after(TICK, self._tick, process)
         core = self.core
         if core is None or self.stopped:
             return

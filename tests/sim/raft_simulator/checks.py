@@ -36,10 +36,10 @@ from liftbridge.core.raft import (
     VoteRequest,
     decode_members,
 )
-from liftbridge.sim.raft.host import RaftHost, RaftHostCallbacks
-from liftbridge.sim.raft.machine import ChecksumStateMachine
-from liftbridge.sim.raft.storage import RaftStorage
-from liftbridge.sim.world import InvariantViolation, SimulatedWorld
+from raft_simulator.host import RaftHost
+from raft_simulator.machine import ChecksumStateMachine
+from raft_simulator.storage import RaftStorage
+from raft_simulator.world import InvariantViolation, SimulatedWorld
 
 
 class PreviousRaftNodeState(NamedTuple):
@@ -55,17 +55,18 @@ class PreviousRaftNodeState(NamedTuple):
     """Whether the node has received a message from its leader within the election timeout."""
 
 
-class RaftInvariantChecker(RaftHostCallbacks):
+class RaftInvariantChecker:
     """Checks that the messages and disks of all Raft nodes in a run are consistent.
 
     Attributes:
+        power: whether a crash during a write may also be a power loss.
         committed_to: the highest index that any node has committed.
         acked: the index of each acked command, by client and command number.
         reads: the number of answered reads.
     """
 
     def __init__(self, world: SimulatedWorld, *, power: bool) -> None:
-        super().__init__(power=power)
+        self.power = power
         self.committed_to = 0
         self.acked: dict[tuple[int, int], int] = {}
         self.reads = 0

@@ -29,7 +29,7 @@ from liftbridge.core.raft import (
     StoredRaftState,
     decode_members,
 )
-from liftbridge.sim.disk import DAMAGED, DiskFullError, InjectedCrashError, SimulatedDisk
+from raft_simulator.disk import DAMAGED, DiskFullError, InjectedCrashError, SimulatedDisk
 
 JOURNAL = "journal"
 SNAPSHOT = "snapshot"

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 
 from liftbridge.core.metadata.revision import RANDOM_BITS, DataDirectoryRevision
 from liftbridge.core.raft import NodeId, RaftMembership, RaftNodeOptions, RaftStateSnapshot, SnapshotMeta
-from liftbridge.sim.disk import Files
-from liftbridge.sim.raft.checks import RaftInvariantChecker
-from liftbridge.sim.raft.host import RaftHost
-from liftbridge.sim.raft.machine import ChecksumStateMachine, command
-from liftbridge.sim.scheduler import MILLISECOND
-from liftbridge.sim.world import SimulatedWorld
+from raft_simulator.checks import RaftInvariantChecker
+from raft_simulator.disk import Files
+from raft_simulator.host import RaftHost
+from raft_simulator.machine import ChecksumStateMachine, command
+from raft_simulator.scheduler import MILLISECOND
+from raft_simulator.world import SimulatedWorld
 
 _READ_INTERVAL = 40 * MILLISECOND  # on average
 _REQUEST_TIMEOUT = 300 * MILLISECOND  # until a client tries another host

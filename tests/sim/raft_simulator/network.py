@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from liftbridge.sim.scheduler import EventScheduler
+from raft_simulator.scheduler import EventScheduler
 
 _REPLAY_BUFFER_SIZE = 400  # recent messages kept for `replay`
 _ONCE = range(1)
@@ -118,6 +118,3 @@ class SimulatedNetwork:
         """Undo all cuts and delays."""
         self._cut.clear()
         self._slow.clear()
-
-    def reaches(self, source: int, target: int) -> bool:
-        return (source, target) not in self._cut

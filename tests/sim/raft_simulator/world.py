@@ -11,10 +11,10 @@ from collections import deque
 from random import Random
 from typing import Any
 
-from liftbridge.sim.clock import HostClock
-from liftbridge.sim.disk import FsyncLatencySettings, SimulatedDisk
-from liftbridge.sim.network import NetworkConditions, SimulatedNetwork
-from liftbridge.sim.scheduler import SECOND, EventScheduler
+from raft_simulator.clock import HostClock
+from raft_simulator.disk import FsyncLatencySettings, SimulatedDisk
+from raft_simulator.network import NetworkConditions, SimulatedNetwork
+from raft_simulator.scheduler import SECOND, EventScheduler
 
 _TRACE_LENGTH = 400
 

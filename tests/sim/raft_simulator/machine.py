@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import zlib
-from typing import Protocol
 
 from liftbridge.core.raft import EntryKind, RaftLogEntry
 
@@ -18,22 +17,6 @@ from liftbridge.core.raft import EntryKind, RaftLogEntry
 def command(client: int, number: int) -> bytes:
     """Encode a client's numbered command. A retry has the same number."""
     return b"%d:%d" % (client, number)
-
-
-class StateMachine(Protocol):
-    """A Raft state machine. `index` and `term` belong to the last applied entry."""
-
-    index: int
-    term: int
-
-    def apply(self, entry: RaftLogEntry) -> None:
-        """Apply an entry, which follows the last one."""
-
-    def state(self) -> bytes:
-        """Serialize the state for a snapshot."""
-
-    def restore(self, state: bytes) -> None:
-        """Replace the state with a snapshot that `state()` has returned."""
 
 
 class ChecksumStateMachine:

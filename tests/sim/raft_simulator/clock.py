@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from liftbridge.sim.scheduler import EventScheduler
+from raft_simulator.scheduler import EventScheduler
 
 
 class HostClock:

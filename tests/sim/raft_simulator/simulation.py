@@ -1,36 +1,67 @@
-"""The workload that runs the Raft core alone.
+"""One simulated run of a Raft cluster.
 
 For a while, clients propose commands and read while faults are injected. Then all faults heal and the clients
 stop. Within a time limit there must be a leader whose whole log is committed and applied everywhere. Finally,
-one more command and one more read must succeed.
+one more command and one more read must succeed. The safety properties are checked at every step.
+
+Invariant: a run always returns a result. An exception in the code under test is reported like any other
+failure.
 """
 
 from __future__ import annotations
 
+import traceback
+from collections.abc import Callable
+
 from liftbridge.core.raft import RaftNodeOptions
-from liftbridge.sim.harness import RunStatistics, SimulationBase
-from liftbridge.sim.raft.cluster import RaftCluster
-from liftbridge.sim.raft.faults import PROFILES, RaftFaultInjector
-from liftbridge.sim.raft.host import TICK, RaftHost
-from liftbridge.sim.raft.machine import command
-from liftbridge.sim.scheduler import MILLISECOND
-from liftbridge.sim.world import SimulatedWorld
+from raft_simulator.cluster import RaftCluster
+from raft_simulator.faults import PROFILES, RaftFaultInjector
+from raft_simulator.host import TICK, RaftHost
+from raft_simulator.machine import command
+from raft_simulator.results import SimulationResult
+from raft_simulator.scheduler import MILLISECOND, SECOND
+from raft_simulator.world import InvariantViolation, SimulatedWorld
 
 _FAULT_DURATION = 1500 * MILLISECOND
+_RECOVERY_TIMEOUT = 400 * TICK
+_POLL_INTERVAL = 10 * MILLISECOND
 
 
-class RaftSimulation(SimulationBase):
-    """One simulated run of a Raft cluster with random options."""
+def run(seed: int, profile: str, *, trace: bool = False, digest: bool = False) -> SimulationResult:
+    """Run one simulation. The same seed and profile reproduce the same run.
 
-    KIND = "consensus"
-    PROFILES = PROFILES
-    ROTATION = tuple(PROFILES)
-    PROCESS = "node"
-    RECOVERY_TIMEOUT = 400 * TICK
-    POLL_INTERVAL = 10 * MILLISECOND
+    With `trace`, the result has the last events even if the run passes. With `digest`, it has a checksum of
+    all events, which takes time.
+    """
+    world = SimulatedWorld(seed * 64 + sorted(PROFILES).index(profile), digest=digest)
+    simulation = RaftSimulation(world, profile)
+    problem = ""
+    try:
+        simulation.execute()
+    except InvariantViolation as violation:
+        problem = str(violation)
+    except Exception:
+        # Report any other exception too. It is a bug in the code under test or in the simulator.
+        problem = f"a node raised an exception:\n{traceback.format_exc()}"
+    cluster = simulation.cluster
+    return SimulationResult(
+        seed,
+        profile,
+        problem,
+        trace=tuple(world.trace()) if problem or trace else (),
+        events=world.scheduler.handled,
+        operations=cluster.operations,
+        acked=cluster.acked,
+        terms=max((host.core.term for host in cluster.hosts if host.core is not None), default=0),
+        digest=world.digest if digest else "",
+    )
+
+
+class RaftSimulation:
+    """A Raft cluster with random options, and its faults."""
 
     def __init__(self, world: SimulatedWorld, profile: str) -> None:
-        super().__init__(world, profile)
+        self.world = world
         random = world.random
         changing = profile in ("members", "everything")
         # Profiles with membership changes use clusters of 1, 2 or 4 voters more often, because adding or
@@ -66,6 +97,7 @@ class RaftSimulation(SimulationBase):
         self._ask_at = 0
 
     def execute(self) -> None:
+        """Run with faults, heal them, and check the recovery. Raises InvariantViolation."""
         self.world.scheduler.run(_FAULT_DURATION)
         self.cluster.proposing = False
         self.faults.heal()
@@ -77,13 +109,18 @@ class RaftSimulation(SimulationBase):
         for host in self._members():
             self.cluster.checks.kept(host)
 
-    def statistics(self) -> RunStatistics:
-        cluster = self.cluster
-        terms = max((host.core.term for host in cluster.hosts if host.core is not None), default=0)
-        return RunStatistics(cluster.operations, cluster.acked, terms)
-
-    def repair(self, remaining: int) -> None:
-        self.cluster.repair_membership()
+    def wait_until(self, condition: Callable[[], bool], goal: str) -> None:
+        """Advance the time until `condition` holds. A timeout is a violation, which names `goal`."""
+        scheduler = self.world.scheduler
+        deadline = scheduler.now + _RECOVERY_TIMEOUT
+        while not condition():
+            if scheduler.now >= deadline:
+                raise InvariantViolation(
+                    f"{_RECOVERY_TIMEOUT / SECOND:.0f} s after all faults healed "
+                    f"the cluster does not {goal}: {self.describe()}"
+                )
+            self.cluster.repair_membership()  # as an operator would
+            scheduler.run(scheduler.now + _POLL_INTERVAL)
 
     def _members(self) -> list[RaftHost]:
         hosts = [self.cluster.host_of(node) for node in sorted(self.cluster.members.all)]

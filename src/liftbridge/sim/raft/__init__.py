@@ -1,1 +1,0 @@
-"""Simulates the Raft core alone."""
