@@ -25,7 +25,7 @@ from virtual_cluster.servers import add, choose_leader, form_quiet, start, stop,
 from virtual_cluster.steps import STREAM, wait_healthy, within
 
 from liftbridge.broker.stream_info.metadata_responses import WATERMARK_TIMEOUT
-from liftbridge.client import AckPolicy, StatusCode
+from liftbridge.client import AckPolicy, StatusCode, UnavailableError
 from liftbridge.proto import api_pb2
 
 DEAD = f"{STREAM}.dead"
@@ -187,6 +187,28 @@ async def test_stream_that_is_created_during_a_restart_gets_its_third_replica_la
     await start(cluster, "s3")
     await wait_isr(cluster)
     assert await copies("s1") == REPLICATED
+
+
+@scenario
+async def test_no_stream_begins_with_one_replica_while_two_of_three_servers_are_away(cluster):
+    await form_quiet(cluster, {"cursors.stream.partitions": 1})
+    await create("s1")
+    await rpc("s1", "DrainBroker", broker="s2")
+    await stop(cluster, "s3")
+    await wait_state("s1", "s3", "FENCED")
+    async with cluster.client("s1") as client:
+        with pytest.raises(UnavailableError, match="neither down nor drained"):
+            await client.create_stream("new")
+        await client.create_stream(STREAM, exist_ok=True)
+        await client.create_stream("scratch", durability="standard")
+        await client.publish(STREAM, b"bad")
+        async with client.queue(STREAM, group="g") as jobs:
+            await (await anext(jobs)).reject("bad")
+    await trio.sleep(5)
+    assert {each.name for each in (await rpc("s1", "FetchMetadata")).streamMetadata}.isdisjoint(["new", DEAD])
+    await start(cluster, "s3")
+    await poll_for([b"bad"], lambda: all_values("s1", DEAD))
+    assert await copies("s1", DEAD) == (2, 2, "replicated")
 
 
 @scenario

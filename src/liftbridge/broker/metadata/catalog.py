@@ -110,7 +110,7 @@ class StreamCatalog:
         `stream_id` is a UUID that no stream has had, or None for a random one. `mirror` makes the stream a
         mirror. `replication_cap` is `streams.replication.factor.cap`. The other arguments are the fields of
         CreateStreamRequest, 0 or empty if unset. Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION,
-        ALREADY_EXISTS, INTERNAL.
+        ALREADY_EXISTS, UNAVAILABLE, INTERNAL.
         """
         settings = settings or StreamSettings()
         partitions = self.check_creation(
@@ -200,8 +200,8 @@ class StreamCatalog:
         """Return the operation that creates a stream, with its partitions placed on available brokers.
 
         The arguments are those of `create_stream`, which has checked them. With `grows`, or without a factor,
-        the stream begins with the brokers that there are. Raises MetadataError: ALREADY_EXISTS, and the
-        errors of `place_partitions`.
+        the stream begins with the brokers that there are. Raises MetadataError: ALREADY_EXISTS,
+        UNAVAILABLE, and the errors of `place_partitions`.
         """
         if name not in RESERVED_NAMES:
             settings = self._with_defaults(state, name, subject, settings)
@@ -217,8 +217,6 @@ class StreamCatalog:
         guarantees = durability.guarantees_for(
             settings, self._config.guarantees_of(settings), state.feature_level
         )
-        if is_short:
-            guarantees = durability.while_servers_are_away(settings, guarantees, min(wanted, members))
         if not state.in_effect(FeatureLevel.DURABILITY):
             # Older servers would drop the setting, but they keep the replicas and the minimum ISR.
             settings = replace(settings, durability=None)
@@ -226,6 +224,10 @@ class StreamCatalog:
         # drained. As in the original API, only an impossible replication factor is reported before the name.
         if -1 <= replication_factor <= members:
             state.check_name_is_free(name)
+        if is_short:
+            guarantees = durability.while_servers_are_away(
+                settings, guarantees, min(wanted, members), replication_factor
+            )
         return CreateStreamOperation(
             name=name,
             subject=subject,

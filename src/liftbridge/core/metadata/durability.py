@@ -10,8 +10,8 @@ There, the stored durability `replicated` stands for three replicas and a minimu
 Invariants:
 - The state machine applies `guarantees_for` to each creation and edit, so no proposer can give a replicated
   stream less than a majority.
-- A new stream is never refused for a lack of servers unless it names a factor. It begins with the servers
-  that there are, and the controller adds the `missing_replicas` later (`moves.py`).
+- A new stream that names no factor begins with the servers that there are, and the controller adds the
+  `missing_replicas` later (`moves.py`). In a cluster of three or more, it never begins with a single one.
 - A replica is eligible to lead (`elr`) only while nothing can be committed without it. A lower minimum ISR
   therefore ends its eligibility if the ISR can then commit.
 
@@ -44,20 +44,31 @@ def guarantees_for(
     """Return `guarantees` with what the durability in `settings` requires at a feature level."""
     if level >= FeatureLevel.SAFE_DEFAULTS:
         return replace(guarantees, majority=settings.is_replicated)
-    if settings.durability == REPLICATED:
-        return replace(guarantees, min_isr=max(guarantees.min_isr, 2))
-    return guarantees
+    return _needing_two(guarantees) if settings.durability == REPLICATED else guarantees
 
 
 def while_servers_are_away(
-    settings: StreamSettings, guarantees: DurabilitySettings, replicas: int
+    settings: StreamSettings, guarantees: DurabilitySettings, replicas: int, serving: int
 ) -> DurabilitySettings:
     """Return the guarantees of a new stream that would have `replicas` if no server were down or drained.
 
-    Two replicas need no majority, so one of them could otherwise ack alone until the third is back.
+    Two replicas need no majority, so one of them could otherwise ack alone until the third is back. A single
+    replica always acks alone, so this raises UNAVAILABLE if fewer than two servers are `serving`.
     """
-    needs_two = settings.is_replicated and replicas >= REPLICAS
-    return replace(guarantees, min_isr=max(guarantees.min_isr, 2)) if needs_two else guarantees
+    if not settings.is_replicated or replicas < REPLICAS:
+        return guarantees
+    if serving < 2:
+        raise MetadataError(
+            Reason.UNAVAILABLE,
+            "a new stream needs two servers that are neither down nor drained, so that it acks no message "
+            "with a single copy; start the other servers or end their drains, or accept single copies with "
+            "`--durability standard`",
+        )
+    return _needing_two(guarantees)
+
+
+def _needing_two(guarantees: DurabilitySettings) -> DurabilitySettings:
+    return replace(guarantees, min_isr=max(guarantees.min_isr, 2))
 
 
 def with_guarantees(index: int, stream: StreamRecord, guarantees: DurabilitySettings) -> StreamRecord:
