@@ -14,7 +14,7 @@ from relay import Relay
 
 import liftbridge.client as lc
 from liftbridge.client import sync
-from liftbridge.proto import api_pb2, cluster_pb2
+from liftbridge.proto import api_pb2
 
 pytestmark = pytest.mark.quick
 
@@ -343,24 +343,16 @@ def test_table_has_the_values_of_when_it_was_made(client, settings):
 
 
 @pytest.fixture
-def older(server):
-    """A client of a proxy that drops `keyed` and `durability`, as servers before 0.5 do."""
+def original(server):
+    """A client of a proxy that drops `keyed` and `durability`, as the original Liftbridge server does."""
 
     def without_keyed(method, raw):
-        if method.endswith("/BeginRestore"):
-            request = cluster_pb2.BeginRestoreRequest.FromString(raw)
-            request.definition = without_keyed("/CreateStream", request.definition)
-        elif method.endswith("/CreateStream"):
-            request = api_pb2.CreateStreamRequest.FromString(raw)
-            request.ClearField("keyed")
-            request.ClearField("keyFromSubject")
-            request.ClearField("durability")
-        elif method.endswith("/EditStream"):
-            request = cluster_pb2.EditStreamRequest.FromString(raw)
-            request.settings.ClearField("keyed")
-            request.settings.ClearField("durability")
-        else:
+        if not method.endswith("/CreateStream"):
             return raw
+        request = api_pb2.CreateStreamRequest.FromString(raw)
+        request.ClearField("keyed")
+        request.ClearField("keyFromSubject")
+        request.ClearField("durability")
         return request.SerializeToString()
 
     class Proxy(grpc.GenericRpcHandler):
@@ -384,24 +376,16 @@ def older(server):
         proxy.stop(None).wait()
 
 
-def test_server_that_ignores_the_durability_is_noticed(older):
+@pytest.mark.parametrize(
+    ("settings", "text"),
+    [
+        ({"durability": "replicated"}, "durability"),
+        ({"keyed": True}, "keyed streams"),
+        ({"key_from_subject": 1}, "keyed streams"),
+    ],
+)
+def test_server_that_ignores_a_setting_is_noticed(original, settings, text):
     name = fresh()
-    with pytest.raises(lc.UnsupportedError, match="durability"):
-        older.create_stream(name, durability="replicated")
-    assert older.create_stream(name)  # the stream with one copy was deleted
-    with pytest.raises(lc.UnsupportedError, match="durability"):
-        older.cluster.edit_stream(name, durability="replicated")
-
-
-def test_server_that_ignores_keyed_is_noticed(older, caplog):
-    name = fresh()
-    for settings in {"keyed": True}, {"key_from_subject": 1}:
-        with pytest.raises(lc.UnsupportedError, match="keyed streams"):
-            older.create_stream(name, **settings)
-    assert older.create_stream(name)
-    for more in {}, {"min_isr": 1}:
-        with pytest.raises(lc.UnsupportedError, match="keyed streams"):
-            older.cluster.edit_stream(name, keyed=True, **more)
-    definition = api_pb2.CreateStreamRequest(name=fresh(), subject=fresh(), keyed={"value": True})
-    older.cluster.begin_restore(definition.SerializeToString())
-    assert "becomes an ordinary stream" in caplog.text
+    with pytest.raises(lc.UnsupportedError, match=text):
+        original.create_stream(name, **settings)
+    assert original.create_stream(name)  # the stream without the setting was deleted

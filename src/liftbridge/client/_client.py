@@ -188,7 +188,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 earlier attempt of this call may have created it.
             ValueError: A duration is a bare number that is implausibly short as milliseconds.
             InvalidArgumentError: The server rejects the name, a subject or a setting.
-            UnsupportedError: The server is too old for several subjects, or for a keyed or replicated stream.
+            UnsupportedError: The server is the original Liftbridge, and the stream should have several
+                subjects, be keyed or have the durability `"replicated"`.
         """
         arguments = locals()
         subjects = subjects_of(name if subject is None else subject)
@@ -236,7 +237,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         return False
 
     async def _confirm_keyed(self, name: str, timeout: float | None) -> None:
-        """Undo the creation of a stream if an older server has ignored that it should be keyed."""
+        """Undo the creation of a stream if the original server has ignored that it should be keyed."""
         created = (await self.metadata([name], timeout=timeout)).streams.get(name)
         if created is not None and not created.keyed:
             await self._undo_creation(name, NO_KEYED_STREAMS, timeout)
@@ -387,8 +388,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             timeout: Seconds to wait for the ack. By default, the message is resent whenever no ack
                 arrives within `Options.ack_timeout`, for up to `Options.retry_timeout` in total. It is
                 stored only once.
-            at_least_once: Resend an unacknowledged message even to older servers, which may then store it
-                twice. Retries last for up to `Options.retry_timeout`.
+            at_least_once: Resend an unacknowledged message even to the original Liftbridge server, which may
+                then store it twice. Retries last for up to `Options.retry_timeout`.
             deliver_at: The time, or the delay, after which work queues deliver the message to a worker.
                 Subscribers receive it immediately.
 
@@ -562,7 +563,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             max_bytes: The maximum total size of unacknowledged messages.
             ack_timeout: Seconds to wait for each ack, once neither the message nor an earlier one makes
                 progress. Defaults to `Options.ack_timeout`.
-            at_least_once: Resend unacknowledged messages even to older servers, which may store them twice.
+            at_least_once: Resend unacknowledged messages even to the original Liftbridge server, which may
+                store them twice.
         """
         ack_policy = ack_policy_of(ack_policy)
         spans = spans_of(self._options)
@@ -631,7 +633,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             on_gap: Called with a `Gap` when retention has removed messages before they were read. A warning
                 is also logged, and `Subscription.missing` counts the messages.
             keep_paused: With `resume`, read a paused partition to its end, like a read-only one, and leave it
-                paused. Servers before version 0.4 resume it anyway.
+                paused.
             for_copy: In a compacted stream, also deliver what a copy needs to have the same current values:
                 an empty message for each expired one, and those after `stop` that have replaced earlier ones.
             on_caught_up: With `start="latest_per_key"`, called once when the reader has taken the current
@@ -784,7 +786,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             checkpoint_interval: Seconds between automatic checkpoints. With 0, positions are not stored
                 periodically, but they are still stored when the member leaves.
             handover: Seconds that the new owner of a partition waits for the old one to store its position,
-                if clients or servers before 0.7.0 are involved.
+                if the server or the old owner does not hand partitions over, like the original Liftbridge.
             subjects: A filter, as in `subscribe`. Messages that filters exclude count as handled for the
                 whole group, so all members should use the same filters.
             keys: A filter, as in `subscribe`.
@@ -803,8 +805,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
 
         Raises:
             NotFoundError: One of the streams does not exist.
-            AlreadyMemberError: An older server rejects a `consumer_id` that is in use. Current servers
-                replace the old member.
+            AlreadyMemberError: The original Liftbridge server rejects a `consumer_id` that is in use. This
+                one replaces the old member.
         """
         if stop not in (None, "latest"):
             raise ValueError(f'a consumer can only stop at "latest", not at {stop!r}')

@@ -12,12 +12,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from liftbridge.client._cluster.calls import ClusterMixinBase, Problem, dataclass_of
-from liftbridge.client._streams.stream_subjects import (
-    check_edited,
-    edit_of_subjects,
-    log_warnings,
-    subjects_of,
-)
+from liftbridge.client._streams.stream_subjects import log_warnings, subjects_of
 from liftbridge.client._subscribe.coverage import leader_inventories
 from liftbridge.client._util.durations import setting_milliseconds
 from liftbridge.client.values import Timestamp, names_of, nanoseconds_of
@@ -105,7 +100,7 @@ class PartitionContents:
     mirror_state_time: int | None = None
     """For partition 0 of a mirror, when cursors and queues were last copied, in ns, or 0 if never."""
     messages: int | None = None
-    """The number of stored messages. Servers before release 0.8.0 do not report it."""
+    """The number of stored messages."""
     messages_exact: bool | None = None
     """False if `messages` is an upper bound, which may include expired, purged, erased or damaged ones."""
 
@@ -119,8 +114,8 @@ class PartitionContents:
 
 
 _FIELDS = tuple(each.name for each in fields(PartitionContents))
-# The per-partition lists in a `DescribeStreams` response that older servers omit. Their order matches the
-# fields of `PartitionContents` from `size_bytes` on.
+# The per-partition lists in a `DescribeStreams` response whose entries may be unknown. Their order matches
+# the fields of `PartitionContents` from `size_bytes` on.
 _MEASURES = ("bytes", *_FIELDS[_FIELDS.index("size_bytes") + 1 :])
 
 
@@ -130,7 +125,7 @@ class StreamDescription:
 
     name: str
     settings: StreamSettings | None = None
-    """The effective settings, or None if no leader was reachable or the servers are too old."""
+    """The effective settings, or None if no leader was reachable."""
     partitions: Mapping[int, PartitionContents] = field(default_factory=dict)
     """The contents of each partition. Partitions whose leader is unreachable are omitted."""
 
@@ -269,15 +264,12 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
         Raises:
             NotFoundError: The stream does not exist.
             InvalidArgumentError: The server rejects a setting or subject. Nothing was changed.
-            UnsupportedError: The server supports only one subject per stream, or no keyed streams.
         """
         settings = cluster_pb2.StreamSettings(**requested(locals()))
         request = cluster_pb2.EditStreamRequest(stream=name, settings=settings, reset=sorted(reset))
         request.add_subjects.extend(subjects_of(add_subjects))
         request.remove_subjects.extend(subjects_of(remove_subjects))
-        with edit_of_subjects(request):
-            response = await self._call("EditStream", request, timeout)
-        check_edited(request, response)
+        response = await self._call("EditStream", request, timeout)
         log_warnings(response)
         return settings_of(response.settings)
 

@@ -67,7 +67,7 @@ def _differences(info: StreamInfo, partitions: int, replication_factor: int) -> 
 async def _other_settings(name: str, cluster: Cluster, asked: Mapping[str, Any], timeout: float) -> list[str]:
     try:
         described = (await cluster.streams([name], timeout=timeout)).get(name)
-    except RpcError:  # an older server, or no permission
+    except RpcError:  # the original Liftbridge server, or no permission
         return []
     if described is None or described.settings is None:
         return []

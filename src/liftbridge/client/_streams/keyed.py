@@ -8,7 +8,6 @@ Tests: tests/client/test_client_keyed.py.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
@@ -115,29 +114,23 @@ class KeyReader:
             request.before = min(start + 1, INT64_MAX)
         elif start is not None:
             request.startOffset = start
-        # Any page may come from version 0.5, which knows only `before` and sends the newest first.
         events = KeyHistory()
-        from_end = deque[Message](maxlen=limit)
-        is_first = True
+        has_beginning = True  # after a forward page, the next one cannot vouch for the beginning
         while limit is None or len(events) < limit:
             request.limit = 0 if limit is None else min(limit - len(events), _MAX_LIMIT)
             page = await self._fetch(request)
-            messages = [message_from(each) for each in page.messages if each.offset >= request.startOffset]
-            if page.HasField("truncated") and (is_first or page.truncated.value):
+            events.extend(map(message_from, page.messages))
+            if page.HasField("truncated") and (has_beginning or page.truncated.value):
                 events.truncated = page.truncated.value
-            if page.HasField("next"):
-                events.extend(messages)
+            if page.next.value:
                 request.startOffset = page.next.value
-                is_first = False
-                if not page.next.value:
-                    break
-            else:
-                (events.extend if reverse else from_end.extendleft)(messages)
+                has_beginning = False
+            elif page.before:
                 request.before = page.before
-                if page.before <= request.startOffset:
-                    break
-        events.extend(from_end)
-        del events[limit or len(events) :]
+            else:
+                break
+        if not (reverse or request.oldestFirst):
+            events.reverse()
         return events
 
     async def _fetch(self, request: api_pb2.FetchKeyRequest) -> api_pb2.FetchKeyResponse:
