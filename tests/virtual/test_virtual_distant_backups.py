@@ -20,7 +20,7 @@ from liftbridge.backup.plan import RestoreOptions
 from liftbridge.backup.restore import StreamRestorer
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.restoring.handler import TURN_TIMEOUT, RestoreHandler
-from liftbridge.client import AckPolicy, StatusCode
+from liftbridge.client import AckPolicy, StatusCode, UnsupportedError
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.util.concurrency import visit_all
 
@@ -84,23 +84,6 @@ async def check_restored(cluster, blocks, *names):
         assert messages_in(await back_up(client)) == messages_in(blocks)
 
 
-def pretend_older_servers():
-    """Let the servers behave like those of release 0.8.0, which know nothing of `after`."""
-    plan, store = RestoreHandler.plan, RestoreHandler.store
-
-    async def older_plan(self, request):
-        response = await plan(self, request)
-        response.orders_requests = False
-        return response
-
-    async def older_store(self, request, context):
-        request.after = 0
-        await trio.sleep(random.random() * 0.02)
-        return await store(self, request, context)
-
-    RestoreHandler.plan, RestoreHandler.store = older_plan, older_store
-
-
 # -- round trips -----------------------------------------------------------------------------------------
 
 
@@ -145,21 +128,6 @@ async def test_a_hundred_partitions_with_state_take_few_more_round_trips_than_on
                 assert messages_in(await back_up(client)) == messages_in(blocks)
 
     await compare(cluster, layout, run)
-
-
-@scenario
-async def test_older_servers_get_the_requests_of_all_partitions_at_once(cluster):
-    pretend_older_servers()
-
-    async def run(script):
-        async with script.client() as client:
-            await script.create(client)
-            await script.fill(client)
-            blocks = await back_up(client)
-            with script.step("restore"):
-                await restore(client, blocks, "restored")
-
-    await compare(cluster, "far-client", run)
 
 
 @scenario
@@ -312,11 +280,17 @@ async def test_a_restore_goes_on_when_too_many_requests_wait_for_a_quota(cluster
 
 
 @scenario
-async def test_older_servers_get_the_requests_of_one_partition_in_turn(cluster):
-    pretend_older_servers()
+async def test_servers_that_would_not_keep_the_order_of_requests_are_refused(cluster):
+    plan = RestoreHandler.plan
+
+    async def plan_before_release_0_9(self, request):
+        response = await plan(self, request)
+        response.orders_requests = False
+        return response
+
+    RestoreHandler.plan = plan_before_release_0_9
     await form_quiet(cluster, size=1)
-    blocks = backup_of(megabytes=8)
-    cluster.network.link("client", ["s1"], ROUND_TRIP)
     async with cluster.client() as client:
-        await restore(client, blocks)
-    await check_restored(cluster, blocks)
+        with pytest.raises(UnsupportedError, match=r"upgrade to 0\.9\.0"):
+            await restore(client, backup_of(megabytes=1))
+        assert STREAM not in (await client.metadata()).streams

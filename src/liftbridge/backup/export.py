@@ -10,8 +10,7 @@ Streams may be deleted, and servers may fail, during an export. The export then 
 be read. It reports each gap, and records it in the last block.
 
 Invariants:
-- An export changes nothing in the cluster. The exception is that older servers resume a paused partition when
-  the export reads it.
+- An export changes nothing in the cluster.
 - Blocks are not encrypted, so an encrypted stream is refused before any message is read, unless the caller
   has asked for plain text.
 - The messages of an append are in one block.
@@ -88,7 +87,6 @@ class StreamExporter:
         self._reporter = reporter
         self._what = what
         self._plain_text = plain_text
-        self._servers_are_older = False
         self._created: dict[str, int] = {}
         """The creation time of each stream, which distinguishes it from a later stream of the same name."""
         # What the next block of each partition has to list.
@@ -241,12 +239,6 @@ class StreamExporter:
                 "choose a place that is protected in another way, and give --no-encryption",
                 BackupFailureKind.USAGE,
             )
-        if not exported.description.has_all_state and not self._servers_are_older:
-            self._servers_are_older = True
-            self._reporter.note(
-                f"the servers run an older version, which cannot export work queues, so the {self._what} has "
-                "none; if you use queues, upgrade the servers and run this again"
-            )
         return exported
 
     async def _read_state(self, name: str) -> ExportedStream:
@@ -292,20 +284,10 @@ class StreamExporter:
 
     async def _inventory(self, info: lc.StreamInfo) -> cluster_pb2.FetchInventoryResponse:
         """Return an inventory for each partition, which proves nothing if its leader has not answered."""
-        asked_at = time.time_ns()
         inventories = {number: cluster_pb2.PartitionInventory(partition=number) for number in info.partitions}
         with suppress(lc.PermissionDeniedError):  # reading the messages fails too, which is reported
             reported = await self._client.cluster._inventories(info.name, list(info.partitions))
             inventories |= {each.partition: each for each in reported}
-        if of_older_servers := [each for each in inventories.values() if each.next < 0]:
-            contents = await self._client.cluster.contents([info.name])
-            for each in of_older_servers:
-                found = contents.get((info.name, each.partition), lc.PartitionContents())
-                each.next = max(found.next_offset, 0)
-                each.is_mirror = found.mirror_time is not None
-                end_time = asked_at if found.mirror_time is None else found.mirror_time
-                if found.next_offset >= 0 and end_time:
-                    each.marks.add(offset=each.next, time=max(end_time, found.newest_time or 0))
         return cluster_pb2.FetchInventoryResponse(partitions=inventories.values())
 
     async def _contents(self) -> dict[tuple[str, int], lc.PartitionContents]:
@@ -374,17 +356,6 @@ class StreamExporter:
 
         places = [(name, number) for name, numbers in paused.items() for number in numbers]
         await visit_all(lambda place: open_log(*place), places)
-        if not self._servers_are_older:
-            return
-        known = await self._client.metadata()
-        for name, numbers in paused.items():
-            with self._noting_deletion(name):
-                partitions = (await self._same_stream(name, known)).partitions
-                if not all(partitions[number].paused for number in numbers):
-                    self._reporter.note(
-                        f"stream {name} was paused, and these servers resume it for the {self._what}; "
-                        f"`liftbridge stream pause {name}` pauses it again"
-                    )
 
     async def _write_partition(
         self, name: str, number: int, found: lc.PartitionContents, write: Write, advance: Advance

@@ -5,8 +5,7 @@ window therefore follows whatever is slowest, be it the link, the disks or a quo
 enough to time out. Requests are a fraction of the window, so that they shrink with it on a narrow link.
 
 A leader skips the messages before the end of its log, so a request that overtook another would leave a gap.
-Each request therefore names the offset that must precede it, and the leader makes it wait for that. Servers
-before release 0.9.0 ignore this, so they get only one request of each partition at a time.
+Each request therefore names the offset that must precede it, and the leader makes it wait for that.
 
 Invariants:
 - The requests of a partition are stored in the order in which they were given.
@@ -24,7 +23,6 @@ from dataclasses import dataclass
 import trio
 
 from liftbridge import client as lc
-from liftbridge.backup.export import BLOCK_BYTES
 from liftbridge.backup.tasks import open_tasks
 from liftbridge.protocol.adaptive_window import AdaptiveWindow
 from liftbridge.util.concurrency import MAX_CONCURRENT_VISITS
@@ -45,18 +43,16 @@ Send = Callable[[int], Awaitable[None]]
 
 @dataclass(eq=False)
 class _Request:
-    partition: Hashable
     send: Send
     size: int
     after: int
 
 
 class RestorePipeline:
-    """The unanswered requests of one restore. `is_ordered` tells whether the servers keep their order."""
+    """The unanswered requests of one restore."""
 
-    def __init__(self, tasks: trio.Nursery, *, is_ordered: bool) -> None:
+    def __init__(self, tasks: trio.Nursery) -> None:
         self._tasks = tasks
-        self._is_ordered = is_ordered
         self._window = AdaptiveWindow(_INITIAL_WINDOW, _MAX_WINDOW, _MIN_WINDOW)
         self._unanswered: list[_Request] = []
         self._bytes = 0
@@ -68,8 +64,6 @@ class RestorePipeline:
     @property
     def request_bytes(self) -> int:
         """The size that the next request should have."""
-        if not self._is_ordered:
-            return BLOCK_BYTES  # each request costs a round trip
         return min(self._window.size // _REQUESTS_PER_WINDOW, _MAX_REQUEST_BYTES)
 
     async def add(self, partition: Hashable, send: Send, size: int, next_offset: int) -> None:
@@ -78,7 +72,7 @@ class RestorePipeline:
             await self._changed.wait()
         after = self._reached.get(partition, 0)
         self._reached[partition] = max(after, next_offset)
-        request = _Request(partition, send, size, after)
+        request = _Request(send, size, after)
         self._unanswered.append(request)
         self._bytes += size
         self._tasks.start_soon(self._deliver, request)
@@ -90,8 +84,6 @@ class RestorePipeline:
             await self._changed.wait()
 
     async def _deliver(self, request: _Request) -> None:
-        while not self._is_ordered and self._oldest_of(request.partition) is not request:
-            await self._changed.wait()
         try:
             await self._call(request)
         except lc.RpcError as error:
@@ -106,9 +98,6 @@ class RestorePipeline:
         self._unanswered.remove(request)
         self._bytes -= request.size
         self._changed.wake()
-
-    def _oldest_of(self, partition: Hashable) -> _Request:
-        return next(each for each in self._unanswered if each.partition == partition)
 
     async def _call(self, request: _Request) -> None:
         window = self._window
@@ -137,7 +126,7 @@ class RestorePipeline:
 
 
 @asynccontextmanager
-async def open_pipeline(*, is_ordered: bool) -> AsyncIterator[RestorePipeline]:
+async def open_pipeline() -> AsyncIterator[RestorePipeline]:
     """Yield a pipeline, and wait for its requests. The first that fails ends the block with its error."""
     async with open_tasks() as tasks:
-        yield RestorePipeline(tasks, is_ordered=is_ordered)
+        yield RestorePipeline(tasks)

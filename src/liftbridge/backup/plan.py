@@ -26,7 +26,7 @@ from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.coverage import Period
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
-from liftbridge.protocol.stream_settings import FIELDS, REPLICATED
+from liftbridge.protocol.stream_settings import FIELDS
 from liftbridge.protocol.subjects import put_subjects
 from liftbridge.stream_state.description import (
     carried_settings,
@@ -119,16 +119,12 @@ class RestorePlanner:
     Attributes:
         streams: keyed by their names in the backup. A dead-letter stream comes after its parent.
         max_request_bytes: the target cluster's request size limit.
-        stores_state: whether the target cluster supports the `RestoreState` RPC.
-        orders_requests: whether its servers store overlapping requests in their order.
     """
 
     def __init__(self, choices: RestoreOptions, reporter: BackupReporter) -> None:
         self.choices = choices
         self.streams: dict[str, PlannedStream] = {}
         self.max_request_bytes: int | None = None
-        self.stores_state = True
-        self.orders_requests = False
         self._reporter = reporter
 
     @property
@@ -274,30 +270,15 @@ class RestorePlanner:
 
         async def check(planned: PlannedStream) -> None:
             try:
-                refusal = await self._ask_target(client, planned)
-            except lc.UnsupportedError:
-                self.stores_state = False
-                refusal = "its servers run an older version"
-                if has_server_subject(planned.name, planned.subjects[0]):
-                    # Older servers refuse the internal subject of a dead-letter stream, so use the stream's
-                    # name as its subject.
-                    put_subjects(planned.definition, [planned.name])
+                await self._ask_target(client, planned)
             except lc.InvalidArgumentError as error:
                 raise self._refusal(planned, error.message) from error
-            had_queues = planned.source.has("queue")
-            if refusal:
-                planned.source.items = [each for each in planned.source.items if each.HasField("cursor")]
-            if refusal and had_queues:
-                self._reporter.note(
-                    f"the work queues of stream {planned.name} are left out, so their workers will get "
-                    f"finished jobs again. The cluster cannot take them: {refusal}"
-                )
             self._report_changes(planned)
 
         await visit_all(check, self.streams.values())
 
-    async def _ask_target(self, client: lc.Client, planned: PlannedStream) -> str:
-        """Validate one stream with the target. Return why it cannot restore work queues, or ""."""
+    async def _ask_target(self, client: lc.Client, planned: PlannedStream) -> None:
+        """Validate one stream with the target, and adopt the definition that the target returns."""
         description = backup_pb2.Stream()
         description.CopyFrom(planned.source.description)
         definition = definition_of(description)
@@ -311,30 +292,11 @@ class RestorePlanner:
             has_queues=planned.source.has("queue"),
         )
         planned.definition = api_pb2.CreateStreamRequest.FromString(answer.definition)
-        if definition.durability == REPLICATED and not (
-            planned.definition.durability or planned.overrides.durability
-        ):
-            self._reporter.note(
-                f"stream {planned.name} loses the durability `replicated`, which needs servers of version 0.9"
-            )
         self.max_request_bytes = answer.max_request_bytes
-        self.orders_requests = answer.orders_requests
         if answer.replication_factor < definition.replicationFactor:
             planned.definition.replicationFactor = answer.replication_factor
             self._reporter.note(
                 fewer_replicas_text(planned.name, answer.replication_factor, definition.replicationFactor)
-            )
-        if not answer.queues_refusal and not answer.takes_ordered_queues:
-            self._leave_out_ordered_queues(planned)
-        return answer.queues_refusal
-
-    def _leave_out_ordered_queues(self, planned: PlannedStream) -> None:
-        items = planned.source.items
-        planned.source.items = [each for each in items if not each.queue.ordered]
-        for group in sorted({each.name for each in items if each.queue.ordered}):
-            self._reporter.note(
-                f"the ordered queue {group!r} of stream {planned.name} is left out, so its workers will get "
-                "finished jobs again. To keep it, first upgrade the cluster to 0.6 and finish that upgrade"
             )
 
     def _report_changes(self, planned: PlannedStream) -> None:

@@ -37,7 +37,6 @@ from liftbridge.backup.plan import (
 )
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.selection import RestoreMessageFilter
-from liftbridge.client.errors import several_subjects
 from liftbridge.proto import backup_pb2
 from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.coverage import Cause, Period
@@ -212,7 +211,7 @@ class StreamRestorer(RestoreDryRun):
         await self.plan.check_names(self._client)
         await self.plan.check_target(self._client)
         try:
-            async with open_pipeline(is_ordered=self.plan.orders_requests) as self._pipeline:
+            async with open_pipeline() as self._pipeline:
                 await self.read_messages(block, next_block)
             # In this order, one of the two reports old messages, whenever retention removes them.
             await visit_all(self._warn_of_retention, (stream.name for stream in self.streams.values()))
@@ -250,8 +249,7 @@ class StreamRestorer(RestoreDryRun):
                 errors.append(error)
 
         for streams in self._generations():
-            # Older servers would give streams that are created concurrently the same leaders.
-            await visit_all(create, streams, STREAMS_AT_ONCE if self.plan.orders_requests else 1)
+            await visit_all(create, streams, STREAMS_AT_ONCE)
         if errors:
             raise errors[0]
 
@@ -259,10 +257,9 @@ class StreamRestorer(RestoreDryRun):
         if self.plan.choices.replaces_empty and stream.plan.parent is None:
             await self._delete_empty(stream.name)
         definition = stream.plan.definition
-        with several_subjects(definition):
-            replicas = await self._client.cluster.begin_restore(
-                definition.SerializeToString(), restore_id=stream.restore_id, timeout=self._timeout
-            )
+        replicas = await self._client.cluster.begin_restore(
+            definition.SerializeToString(), restore_id=stream.restore_id, timeout=self._timeout
+        )
         stream.created = (await self._client.stream(stream.name)).creation_timestamp
         if replicas < definition.replicationFactor:
             self._reporter.note(fewer_replicas_text(stream.name, replicas, definition.replicationFactor))
@@ -351,7 +348,6 @@ class StreamRestorer(RestoreDryRun):
             emptied=max(0, first - start),
             after=after,
             restore_id=stream.restore_id,
-            created=stream.created,
             timeout=self._timeout,
         )
 
@@ -394,27 +390,14 @@ class StreamRestorer(RestoreDryRun):
         target_state = by_key(items)
         new = changes(stream.imported, target_state)
         stream.imported = target_state
-        if not self.plan.stores_state:
-            await self._set_cursors(stream, [each for each in new if each.HasField("cursor")])
-            return
         # Keep requests small so that they finish quickly: the server needs a separate write for each cursor.
         for batch in in_batches(new, min(PAGE_BYTES, self.plan.max_request_bytes or PAGE_BYTES) // 8):
             await self._client.cluster.restore_state(
                 stream.name,
                 [each.SerializeToString() for each in batch],
                 restore_id=stream.restore_id,
-                created=stream.created,
                 timeout=self._timeout,
             )
-
-    async def _set_cursors(self, stream: RestoredStream, cursors: Sequence[State]) -> None:
-        """Store cursors with `SetCursor`, for older servers that lack the `RestoreState` RPC."""
-        await visit_all(
-            lambda item: self._client.set_cursor(
-                item.name, stream.name, item.partition, item.cursor, created=stream.created
-            ),
-            cursors,
-        )
 
     # -- verification and cleanup ------------------------------------------------------------------------
 

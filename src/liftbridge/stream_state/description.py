@@ -25,7 +25,7 @@ from liftbridge.core.metadata.model import (
 )
 from liftbridge.core.metadata.validation import dead_letter_namespace, dead_letter_subject
 from liftbridge.proto import api_pb2, backup_pb2
-from liftbridge.protocol.stream_settings import FIELDS, FORMER_MAX_AGE
+from liftbridge.protocol.stream_settings import FORMER_MAX_AGE
 from liftbridge.util.quantities import MILLISECOND
 
 # Unless they are set explicitly, these settings are derived from the retention settings.
@@ -73,7 +73,7 @@ def subjects_of(description: backup_pb2.Stream) -> tuple[str, ...]:
 
 
 def settings_in_effect(description: backup_pb2.Stream) -> StreamSettings:
-    """Return the effective settings of the exported stream. All are None in exports by older versions."""
+    """Return the effective settings of the exported stream. All are None in the oldest backups."""
     return settings_of_request(api_pb2.CreateStreamRequest.FromString(description.in_effect))
 
 
@@ -109,10 +109,7 @@ def carried_settings(
     target_settings.pop("durability", None)
     primary = {name: value for name, value in target_settings.items() if name not in _DERIVED}
     if in_target is None:
-        # The target may run an older version that rejects newer settings even when they are off, so omit
-        # those that are off.
-        known = {name: value for name, value in primary.items() if value or not FIELDS[name].level}
-        return replace(settings, **known | settings.given() | overrides.given())
+        return replace(settings, **primary | settings.given() | overrides.given())
     rounds = [primary] if _RETENTION & overrides.given().keys() else [primary, target_settings]
     for candidates in rounds:
         there = in_target(settings)

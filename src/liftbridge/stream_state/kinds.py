@@ -156,7 +156,6 @@ class CursorStateHandler(StreamStateHandler):
         self, stores: ConsumerStateSource, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
         # The page token is a 4-byte partition number of `__cursors`, followed by the last key that was read.
-        # Older versions use the same format.
         cursors = stores.metadata.streams.get(CURSORS_STREAM)
         count = 0 if cursors is None else len(cursors.partitions)
         number = int.from_bytes(after[:4], "big")
@@ -238,15 +237,6 @@ class QueueStateHandler(StreamStateHandler):
                 epoch=stream.partitions[item.partition].leader_epoch,
             )
             await stores.ask_queues(transfer.copy_request(fence, item.queue, _dead_stream_id(stores, stream)))
-
-
-def without_ordered_queues(page: StreamStateExportPage) -> StreamStateExportPage:
-    """Adapt a page to an older program, which would drop the order and the jobs that wait for their key."""
-    if not (groups := sorted({item.name for item in page.items if item.queue.ordered})):
-        return page
-    problem = f"queue {groups[0]!r} is ordered, and only liftbridge 0.6 or later can copy it; upgrade first"
-    items = [item for item in page.items if not item.queue.ordered]
-    return StreamStateExportPage(items, page.after, page.problem or problem)
 
 
 def _dead_stream_id(stores: ConsumerStateSource, stream: StreamRecord) -> bytes:
@@ -373,7 +363,8 @@ def known_pieces(items: Iterable[State]) -> bytes:
 def erased_since(items: Iterable[State], count: int) -> tuple[list[int], bool]:
     """Return the offsets of the erasures that came after the first `count`, in their order.
 
-    `items` is the state of one partition. The second result is false if an older server has forgotten some.
+    `items` is the state of one partition. The second result is false if a release before 0.9.0 has forgotten
+    some.
     """
     numbered = dict[int, int]()
     end = 0

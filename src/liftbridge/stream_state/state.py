@@ -12,16 +12,13 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import trio
 
 from liftbridge import client as lc
-from liftbridge.client import StreamCursor, StreamExport
 from liftbridge.client.lowlevel import requested
-from liftbridge.core.metadata.model import request_of_settings
 from liftbridge.proto import backup_pb2
 from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.stream_settings import SETTINGS, StreamSettings
@@ -141,40 +138,19 @@ async def export_stream(client: lc.Client, name: str, earlier: Iterable[State] =
 async def _export(client: lc.Client, name: str, known: bytes) -> ExportedStream:
     began = time.time_ns()
     page = await client.cluster.export_stream(name, partial=True, all_state=True, known_pieces=known)
-    all_state = bool(page.description)
-    if all_state:
-        exported = ExportedStream(backup_pb2.Stream.FromString(page.description))
-    else:
-        exported = ExportedStream(await _describe_older(client, name, page))
+    exported = ExportedStream(backup_pb2.Stream.FromString(page.description))
     exported.description.state_time = min(began, exported.description.state_time or began)
     while True:
         exported.problem = exported.problem or page.problem
         exported.items += map(State.FromString, page.state)
-        exported.items += (_cursor_item(each) for each in page.cursors)
         if not page.last:
             return exported
         page = await client.cluster.export_stream(
-            name, after=page.last, partial=True, all_state=all_state, known_pieces=known
+            name, after=page.last, partial=True, all_state=True, known_pieces=known
         )
-        if (
-            all_state
-            and backup_pb2.Stream.FromString(page.description).created != exported.description.created
-        ):
-            exported.problem = "the stream was replaced, or a server of an older version has taken over"
+        if backup_pb2.Stream.FromString(page.description).created != exported.description.created:
+            exported.problem = "the stream was replaced"
             return exported
-
-
-async def _describe_older(client: lc.Client, name: str, page: StreamExport) -> backup_pb2.Stream:
-    """Build the description of a stream on a server that is too old to export one."""
-    description = backup_pb2.Stream(name=name, definition=page.definition, readonly=page.readonly)
-    description.created = (await client.stream(name)).creation_timestamp
-    # The credentials that a mirror uses for its source may lack the permission for this call.
-    with suppress(lc.PermissionDeniedError):
-        described = (await client.cluster.streams([name])).get(name)
-        if described is not None and described.settings is not None:
-            settings = stream_settings({each: getattr(described.settings, each) for each in SETTINGS})
-            description.in_effect = request_of_settings(settings).SerializeToString(deterministic=True)
-    return description
 
 
 def stream_settings(arguments: Mapping[str, object]) -> StreamSettings:
@@ -182,7 +158,7 @@ def stream_settings(arguments: Mapping[str, object]) -> StreamSettings:
     return StreamSettings(**{SETTINGS[name].field: value for name, value in requested(arguments).items()})
 
 
-def _cursor_item(cursor: StreamCursor | backup_pb2.Cursor) -> State:
+def _cursor_item(cursor: backup_pb2.Cursor) -> State:
     return State(name=cursor.cursor_id, partition=cursor.partition, cursor=cursor.offset)
 
 
@@ -260,7 +236,7 @@ def _split(item: State, max_bytes: int) -> Iterator[State]:
 
 
 def state_blocks(stream: str, items: Sequence[State]) -> Iterator[backup_pb2.Block]:
-    """Yield the backup blocks for state items. Cursors keep the format that older versions can read."""
+    """Yield the backup blocks for state items. Cursors and ordered queues have forms of their own."""
     for batch in in_batches((each for each in items if each.HasField("cursor")), PAGE_BYTES):
         cursors = [
             {"cursor_id": each.name, "partition": each.partition, "offset": each.cursor} for each in batch

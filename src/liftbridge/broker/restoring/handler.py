@@ -67,7 +67,6 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, 
 from liftbridge.log import LogError
 from liftbridge.net.rpc import CallContext, RpcFailedError, rpc_error
 from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
@@ -79,7 +78,7 @@ from liftbridge.stream_state.description import (
     subjects_of,
     with_settings,
 )
-from liftbridge.stream_state.kinds import KINDS, ConsumerStateStoreSet, without_ordered_queues
+from liftbridge.stream_state.kinds import KINDS, ConsumerStateStoreSet
 from liftbridge.stream_state.messages import MAX_OFFSET_GAP
 from liftbridge.stream_state.state import import_state, read_page
 from liftbridge.util.backoff import ExponentialBackoff
@@ -128,8 +127,6 @@ class RestoreHandler:
         )
         if request.all_state:
             page = await read_page(self._stores, stream, request.after, request.known_pieces)
-            if not request.ordered_queues:
-                page = without_ordered_queues(page)
             response.description = description.SerializeToString()
             response.state.extend(item.SerializeToString() for item in page.items)
         else:
@@ -183,7 +180,7 @@ class RestoreHandler:
             replication_factor=definition.replicationFactor,
             max_request_bytes=self._config.limits.request_max_bytes,
             takes_ordered_queues=True,
-            orders_requests=self._controller.state.in_effect(FeatureLevel.ORDERED_RESTORE),
+            orders_requests=True,
         )
 
     def _check(self, definition: api_pb2.CreateStreamRequest) -> None:
@@ -203,8 +200,8 @@ class RestoreHandler:
     ) -> cluster_pb2.BeginRestoreResponse:
         """Create an empty, read-only stream for a restore.
 
-        The stream replaces one of the same name whose restore is unfinished. Old clients send no
-        `restore_id`; their streams replace no other stream and are never replaced. Raises MetadataError.
+        The stream replaces one of the same name whose restore is unfinished. Without a `restore_id`, it
+        replaces no other stream and is never replaced. Raises MetadataError.
         """
         try:
             request = api_pb2.CreateStreamRequest.FromString(definition)

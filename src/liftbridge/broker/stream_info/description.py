@@ -106,7 +106,7 @@ async def _times(replica_log: ReplicaLog, first: int, next_offset: int, *, reads
 async def removed_until(partition: PartitionReplica) -> int:
     """Return the time up to which messages may have been removed from the beginning of a log, or 0.
 
-    Clients of release 0.8.0 ask for this, and later ones for the whole inventory.
+    This is `removedUntil` of api.proto, for programs that use plain stubs. Our clients fetch the inventory.
     """
     if not partition.replica_log.is_open:
         return 0

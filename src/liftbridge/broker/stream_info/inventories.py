@@ -19,7 +19,7 @@ from liftbridge.broker.partitions.reading.availability import confirm_leader
 from liftbridge.broker.partitions.reading.inventory import inventory_of_leader
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replicas import ReplicaManager
-from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.requests import PeerRequest, RequestRouter
 from liftbridge.log import LogError
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.cluster_pb2 import FetchInventoryRequest, FetchInventoryResponse
@@ -48,9 +48,6 @@ async def ask_for_inventories(
     response = FetchInventoryResponse()
     for answer in responses.answers:
         response.MergeFrom(answer)
-    for number, failure in responses.pending.items():
-        if isinstance(failure, NoResponse) and failure.declined:
-            response.partitions.add(partition=number, next=-1)
     return response
 
 

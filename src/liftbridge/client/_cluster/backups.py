@@ -6,15 +6,15 @@ their original offsets.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client._cluster.streams import requested
-from liftbridge.client._streams.stream_subjects import NO_KEYED_STREAMS, log_warnings
-from liftbridge.proto import api_pb2, cluster_pb2
+from liftbridge.client._streams.stream_subjects import log_warnings
+from liftbridge.client.errors import Reason, UnsupportedError
+from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.names import CLUSTER_SERVICE
 
 
@@ -42,7 +42,7 @@ class StreamExport:
     problem: str = ""
     """Why some cursors or queues could not be exported, or empty."""
     description: bytes = b""
-    """With `all_state`, an encoded `Stream` of proto/backup.proto. Empty if the server is too old."""
+    """With `all_state`, an encoded `Stream` of proto/backup.proto."""
     state: tuple[bytes, ...] = ()
     """One page of encoded `State` items of proto/backup.proto. If `description` is set, use this field
     instead of `cursors`."""
@@ -58,11 +58,17 @@ class RestorePlan:
     """The replication factor, which is lower than requested if the cluster has too few servers."""
     max_request_bytes: int
     queues_refusal: str
-    """Why the cluster cannot restore work queues now, or empty if it can."""
+    """Always empty, because every cluster that accepts the restore can restore work queues."""
     takes_ordered_queues: bool = False
-    """Whether the cluster can also restore ordered work queues."""
+    """Always true: the cluster can also restore ordered work queues."""
     orders_requests: bool = False
-    """Whether all servers obey the argument `after` of `restore_messages`."""
+    """Always true: all servers obey the argument `after` of `restore_messages`."""
+
+
+def _too_old(action: str) -> UnsupportedError:
+    """Return the error for servers that would ignore a part of a request instead of refusing it."""
+    text = f"the cluster cannot {action} until it has finished the upgrade to 0.9.0 or later"
+    return UnsupportedError.of(Reason.UNIMPLEMENTED, text)
 
 
 class ClusterBackupMixin(ClusterMixinBase):
@@ -82,23 +88,25 @@ class ClusterBackupMixin(ClusterMixinBase):
 
         Args:
             after: `StreamExport.last` of the previous page.
-            partial: Report unreadable cursors in `StreamExport.problem` instead of raising an error. Older
-                servers raise the error anyway.
+            partial: Report unreadable cursors in `StreamExport.problem` instead of raising an error.
             all_state: Export the stream's description and all kinds of state, not only its cursors.
             known_pieces: The pieces of the erasure history to leave out, as in `ExportStreamRequest`.
 
         Raises:
             NotFoundError: The stream does not exist.
+            UnsupportedError: The server is too old for `all_state`.
         """
         request = cluster_pb2.ExportStreamRequest(
             stream=name,
             after=after,
             partial=partial,
             all_state=all_state,
-            ordered_queues=True,
+            ordered_queues=True,  # a server of 0.9.0 leaves them out otherwise
             known_pieces=known_pieces,
         )
         found = await self._call("ExportStream", request, timeout)
+        if all_state and not found.description:
+            raise _too_old("export the state of a stream")
         cursors = tuple(StreamCursor(each.cursor_id, each.partition, each.offset) for each in found.cursors)
         return dataclass_of(StreamExport, found, cursors=cursors)
 
@@ -124,6 +132,7 @@ class ClusterBackupMixin(ClusterMixinBase):
             has_queues: Whether the restore will include work queues.
 
         Raises:
+            UnsupportedError: The cluster is too old for a restore.
             RpcError: The error with which the restore would be rejected.
         """
         request = cluster_pb2.PlanRestoreRequest(
@@ -133,7 +142,10 @@ class ClusterBackupMixin(ClusterMixinBase):
             has_cursors=has_cursors,
             has_queues=has_queues,
         )
-        return dataclass_of(RestorePlan, await self._call("PlanRestore", request, timeout))
+        plan = dataclass_of(RestorePlan, await self._call("PlanRestore", request, timeout))
+        if not plan.orders_requests:
+            raise _too_old("restore a stream")
+        return plan
 
     async def restore_state(
         self,
@@ -146,7 +158,9 @@ class ClusterBackupMixin(ClusterMixinBase):
     ) -> None:
         """Store items of `StreamExport.state` in a stream that is being restored. This is idempotent.
 
-        The other arguments are those of `restore_messages`.
+        Args:
+            restore_id: The id that was passed to `begin_restore`.
+            created: The new stream's `creation_timestamp`, which identifies a restore that has no id.
         """
         request = cluster_pb2.RestoreStateRequest(
             stream=stream, state=state, restore_id=restore_id, created=created
@@ -175,18 +189,6 @@ class ClusterBackupMixin(ClusterMixinBase):
         request = cluster_pb2.BeginRestoreRequest(definition=definition, restore_id=restore_id)
         response = await self._call("BeginRestore", request, timeout)
         log_warnings(response)
-        creation = api_pb2.CreateStreamRequest.FromString(definition)
-        if creation.keyed.value or creation.keyFromSubject.value:
-            created = (await self._router.metadata([creation.name], timeout=timeout)).streams.get(
-                creation.name
-            )
-            if created is not None and not created.keyed:
-                logging.getLogger("liftbridge.client").warning(
-                    "stream %r becomes an ordinary stream, without appends and with the server's retention "
-                    "unless it has its own: %s",
-                    creation.name,
-                    NO_KEYED_STREAMS,
-                )
         return int(response.replication_factor)
 
     async def restore_messages(
@@ -213,10 +215,10 @@ class ClusterBackupMixin(ClusterMixinBase):
             emptied: How many offsets directly before the partition's first message were emptied by erasure,
                 compaction or expiry. Reads report the offsets before those as removed.
             after: The offset after the last message of the partition's previous call. The leader stores these
-                messages only when it has those, so the calls can overlap if `RestorePlan.orders_requests` is
-                true. After ten seconds without them, the call fails with ABORTED and can be repeated.
+                messages only when it has those, so the calls can overlap. After ten seconds without them,
+                the call fails with ABORTED and can be repeated.
             restore_id: The id that was passed to `begin_restore`.
-            created: The new stream's `creation_timestamp`, for older servers that ignore `restore_id`.
+            created: The new stream's `creation_timestamp`. `restore_id` makes it unnecessary.
 
         Returns:
             The next offset of the partition.
