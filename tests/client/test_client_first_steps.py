@@ -3,7 +3,7 @@
 import pytest
 from calls import fresh
 
-from liftbridge.client import AlreadyMemberError, NotFoundError, sync
+from liftbridge.client import NotFoundError, sync
 
 
 def test_servers_may_be_a_list_or_separated_by_commas(server):
@@ -19,4 +19,3 @@ def test_missing_stream_of_a_group_is_not_found(server):
         with pytest.raises(NotFoundError) as raised, client.consumer(fresh(), streams=[fresh()]):
             pass
     assert "consumer_id" not in str(raised.value)
-    assert isinstance(raised.value, AlreadyMemberError)  # which programs for version 0.5 catch

@@ -4,9 +4,7 @@ import random
 from itertools import product
 
 import pytest
-import released
 from calls import fresh, until
-from harness import Server
 
 from liftbridge.client import Outgoing, sync
 
@@ -17,7 +15,7 @@ def client(tmp_path_factory, deployment):
         yield connected
 
 
-def check_parts(client, truncated):
+def test_start_limit_and_order(client):
     """Compare parts of a dense history of several pages, and of a sparse one, with slices of a list."""
     client.create_stream(name := fresh(), keyed=True, segment_max_bytes=1 << 20)
     keys = random.Random(1).choices([b"dense", b"other"], k=1200)
@@ -28,24 +26,11 @@ def check_parts(client, truncated):
         offsets = [offset for offset, each in enumerate(keys) if each == key]
         found = client.history(name, key, start=start, limit=limit)
         assert [each.offset for each in found] == [each for each in offsets if each >= (start or 0)][:limit]
-        assert found.truncated is truncated
+        assert found.truncated is False
         found = client.history(name, key, start=start, limit=limit, reverse=True)
         older = [each for each in reversed(offsets) if start is None or each <= start]
         assert [each.offset for each in found] == older[:limit]
         assert not found.truncated
-
-
-def test_start_limit_and_order(client):
-    check_parts(client, truncated=False)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(900)  # the released version may have to be built first
-def test_version_0_5_gives_the_same_messages(tmp_path):
-    server = Server(tmp_path)
-    server.environment = released.environment(released.RELEASES["0.5.0"])
-    with server, sync.connect(server.address) as client:
-        check_parts(client, truncated=None)
 
 
 @pytest.mark.parametrize("removal", ["purge", "erasure", "expiry", "retention", "compaction"])

@@ -62,7 +62,7 @@ def test_lease_ends_before_the_member_can_expire():
     ("cooperative", "starts_stored", "last"),
     [(True, True, FROM_OLDEST), (True, False, None), (False, False, -1)],
 )
-def test_missing_position_is_resolved_only_with_old_servers(cooperative, starts_stored, last):
+def test_missing_position_is_resolved_only_with_the_original_server(cooperative, starts_stored, last):
     member, owned = owner(cooperative, startsStored=starts_stored)
     assert member.open(owned, created=1, cursor=-1) == last
 

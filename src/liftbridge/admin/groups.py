@@ -1,6 +1,6 @@
-"""Finds and deletes consumer groups, with fallbacks for older servers and restricted clients.
+"""Finds consumer groups, also for a client that lacks the permission `DescribeGroups`.
 
-Without the `DescribeGroups` call, the API cannot list groups, and it returns a group's partition assignments
+Without that call, the API cannot list groups, and it returns a group's partition assignments
 only to the group's members. Requesting assignments counts as a heartbeat, so doing it on behalf of a member
 would keep a dead member in the group. The fallback therefore reconstructs groups and members from the join
 and leave events in the activity stream, and reads positions from the cursor `__group:<id>` of each partition.
@@ -42,9 +42,9 @@ async def find_groups(client: lc.Client, ids: Sequence[str]) -> ConsumerGroupLis
     """Return the given groups, or all groups if `ids` is empty."""
     try:
         found = await client.cluster.groups(ids)
-    except (lc.UnsupportedError, lc.PermissionDeniedError) as error:
+    except lc.PermissionDeniedError:
         listing = await (describe_groups(client, ids) if ids else list_groups(client))
-        return replace(listing, is_restricted=isinstance(error, lc.PermissionDeniedError))
+        return replace(listing, is_restricted=True)
     warnings = [f"groups or positions may be missing: {found.incomplete}"] if found.incomplete else []
     return ConsumerGroupListing(found.groups, warnings=warnings)
 
@@ -146,33 +146,3 @@ async def _positions(
         warnings.append(f"positions are not known: {error}")
         return []
     return sorted(found, key=lambda position: (position.stream, position.partition))
-
-
-async def delete_group(client: lc.Client, name: str) -> int:
-    """Delete the positions of a group without members, and return how many there were.
-
-    Older servers have no call that deletes a group, and older authorization policies do not allow the call.
-    In both cases the positions are deleted one by one, which needs the permissions `DescribeGroups` and
-    `SetCursor`.
-    """
-    try:
-        return await client.cluster.delete_group(name)
-    except (lc.UnsupportedError, lc.PermissionDeniedError) as refusal:
-        try:
-            found = await client.cluster.groups([name])
-        except lc.PermissionDeniedError:
-            raise refusal from None
-    group = found.groups.get(name, lc.ConsumerGroup(name))
-    if group.members:
-        names = ", ".join(repr(member.id) for member in group.members[:3])
-        text = f"group {name!r} has members, such as {names}: stop them first"
-        raise lc.RpcError.of(lc.Reason.FAILED_PRECONDITION, text)
-    if found.incomplete:
-        text = f"the positions of group {name!r} are not known: {found.incomplete}"
-        raise lc.RpcError.of(lc.Reason.FAILED_PRECONDITION, text)
-    stored = [each for each in group.positions if each.position is not None]
-    # The offset -1 means no position.
-    await visit_all(
-        lambda each: client.set_cursor(GROUP_CURSORS + name, each.stream, each.partition, -1), stored
-    )
-    return len(stored)

@@ -5,7 +5,7 @@ of its own is raised as a plain `RpcError`. `UnknownOutcomeError` is reserved fo
 or may not be stored.
 
 The client creates its own errors with `RpcError.of` and `RpcError.reworded`, so each has an explicit reason.
-Only for the answer of a server that sends none does the constructor derive one from the text.
+The original Liftbridge server sends none, so for its answers the constructor derives one from the text.
 
 Each error message ends with a suggested next step. If that step is the same for all errors of a class, it is
 in the class attribute `advice`.
@@ -245,10 +245,6 @@ class AlreadyMemberError(RpcError):
     """The group already has a member with this id."""
 
     advice = "choose another consumer_id, or wait until the group removes the old member"
-
-
-class StreamNotFoundError(NotFoundError, AlreadyMemberError):
-    """A stream of a joining member does not exist. Programs for version 0.5 catch the second base class."""
 
 
 class ConsumerFencedError(RpcError):

@@ -91,8 +91,8 @@ class KeyHistory(list[Message]):
     truncated: bool | None = None
     """Whether the beginning of the requested history was removed, as by retention, compaction or a purge.
 
-    It is None if that is unknown: a key that has lost all its messages leaves no trace, a reverse read may
-    end before it gets there, and servers of version 0.5 do not tell.
+    It is None if that is unknown: a key that has lost all its messages leaves no trace, and a reverse read
+    may end before it gets there.
     """
 
 
@@ -286,7 +286,7 @@ class StreamInfo:
     mirror: MirrorInfo | None = field(default=None, kw_only=True)
     """The source of a mirror, or None for an ordinary stream. A mirror is read-only but still grows."""
     ignores_expected_offset: bool = field(default=False, kw_only=True)
-    """Whether the stream lacks optimistic concurrency control. Servers up to 0.4.0 do not report it."""
+    """Whether the stream lacks optimistic concurrency control. The original server does not report it."""
     keyed: bool = field(default=False, kw_only=True)
     """Whether the stream keeps each key in the partition `partition_of_key`, and indexes it."""
 

@@ -14,7 +14,6 @@ from typing import Any
 from liftbridge import client as lc
 from liftbridge.admin.command_line import CommandLine, Flags, flag, switch
 from liftbridge.admin.errors import CommandError
-from liftbridge.admin.groups import delete_group
 from liftbridge.admin.publishing import republish
 from liftbridge.admin.reading.subscriptions import resume_partitions
 from liftbridge.admin.streams import removal
@@ -369,7 +368,7 @@ async def _plan_reset(client: lc.Client, given: ActionArguments) -> ActionPlan:
 
 async def _delete_group(client: lc.Client, given: ActionArguments) -> Document:
     name = given.text("group")
-    if not await delete_group(client, name):
+    if not await client.cluster.delete_group(name):
         raise ApiError(404, f"there is no group {name!r}", "It may have been deleted meanwhile.")
     return {"done": f"Group {name} is deleted"}
 

@@ -1,7 +1,7 @@
 """The filter of a subscription: which subjects, keys and headers a message must have.
 
 Servers and tables match messages by the same rules in C (`native/shared/filter_rules.h`). The matching here
-is for servers without filter support, and for `subscribe --source`. Servers also validate requests with this
+is for the original Liftbridge server, and for `subscribe --source`. Servers also validate requests with this
 class, so both sides enforce the same limits.
 
 Invariant: a `SubscriptionFilter` is valid and within the limits.
@@ -129,8 +129,8 @@ class SubscriptionFilter:
     def passes(self, message: FilterableMessage, suffix: str | None = None) -> bool:
         """Return whether a message matches the filter.
 
-        `suffix` is what the message's partition adds to subjects. The default is right for older servers,
-        which add none for partition 0.
+        `suffix` is what the message's partition adds to subjects. The default is right for the original
+        server, which adds none for partition 0.
         """
         if self.keys and message.key not in self.keys:
             return False

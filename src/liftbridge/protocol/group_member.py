@@ -249,7 +249,7 @@ class Member:
         """Return the position after which to read, given the stream's creation time and the group's cursor.
 
         None means that the coordinator has yet to store the start, so the driver fetches the cursor again
-        later. With servers before 0.7.0, the result is -1 instead, and the driver resolves the start.
+        later. The original server stores none, so the result is then -1, and the driver resolves the start.
         """
         position = self._positions.get(owned.key)
         if position is None or position.created != created:

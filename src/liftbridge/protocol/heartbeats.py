@@ -1,7 +1,7 @@
 """The heartbeats of a subscription, which show a client that its server is alive even behind a proxy.
 
 A client asks for them with a request header. A server that will send them repeats the header in its response,
-with the interval that it uses. Servers up to 0.4.0 ignore the header, but relay both it and the heartbeats.
+with the interval that it uses. The original Liftbridge server ignores the header.
 
 Tests: tests/client/connections/test_client_silence.py.
 """

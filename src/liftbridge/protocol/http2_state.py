@@ -33,7 +33,7 @@ class PeerSettings:
     Attributes:
         have_arrived: Whether the first SETTINGS have arrived, which completes the handshake.
         maybe_proxied: Whether a server may be a proxy, because it did not send our custom
-            `SETTINGS_TAKES_PINGS`. The Go server and release 0.1.0 do not send that setting either.
+            `SETTINGS_TAKES_PINGS`. The original Liftbridge server does not send that setting either.
         allows_pings: Whether the peer accepts PINGs at any rate.
         takes_zstd: Whether the peer accepts requests that are compressed with zstd.
         has_small_table: Whether the peer has reduced the size of the HPACK table.

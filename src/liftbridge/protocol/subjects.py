@@ -41,8 +41,8 @@ def covers(pattern: Sequence[str], other: Sequence[str]) -> bool:
 def put_subjects(request: api_pb2.CreateStreamRequest, subjects: Sequence[str]) -> None:
     """Replace the subjects of a request.
 
-    Servers that support only one subject ignore the field `moreSubjects`. Several subjects are therefore all
-    put there, and `subject` stays empty, which makes those servers reject the request.
+    The original Liftbridge server ignores the field `moreSubjects`. Several subjects are therefore all
+    put there, and `subject` stays empty, which makes that server reject the request.
     """
     one = len(subjects) == 1
     request.subject = subjects[0] if one else ""

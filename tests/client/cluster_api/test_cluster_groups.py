@@ -88,7 +88,7 @@ def test_offsets_of_several_streams_are_set_together_or_not_at_all(shared):
 
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_previous_release_refuses_offsets_by_partition(tmp_path):
-    environment = released.environment(released.RELEASES["0.9.0"])
+    environment = released.environment(released.LATEST)
     with (
         Server(tmp_path, {"cursors.stream.partitions": 1}, environment=environment) as old,
         sync.connect(old.address) as client,

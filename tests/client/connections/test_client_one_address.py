@@ -148,7 +148,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_released_client_works_through_one_address(cluster):
-    environment = released.environment(released.RELEASES["0.3.0"])
+    environment = released.environment(released.LATEST)
     command = [sys.executable, "-c", RELEASED_PROGRAM, cluster.ways["balancer"].address, cluster.stream("s2")]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT)
     assert done.stdout.split() == ["c", "a", "a"], done.stderr

@@ -53,10 +53,9 @@ async def test_grpc_library_keeps_the_connection(grpcio_address, upload, respons
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", released.ROLLING)
-async def test_released_server_takes_an_upload_that_it_does_not_answer(tmp_path, release):
+async def test_released_server_takes_an_upload_that_it_does_not_answer(tmp_path):
     count, value = 4000, bytes(50_000)
-    with Server(tmp_path, environment=released.environment(released.RELEASES[release])) as server:
+    with Server(tmp_path, environment=released.environment(released.LATEST)) as server:
         name = create(server.api())
         async with lc.connect(server.address) as client:
             async with client.publisher(name, ack_policy=lc.AckPolicy.NONE) as publisher:

@@ -69,7 +69,7 @@ def test_subscription_continues_at_the_next_leader_in_both_directions(
 
 @both_backends
 @pytest.mark.parametrize("resume", [False, True])
-def test_subscription_continues_when_a_released_server_says_that_another_leads(cluster, backend, resume):
+def test_subscription_continues_when_the_original_server_says_that_another_leads(cluster, backend, resume):
     """It ends a running subscription with the status that otherwise means "paused"."""
     cluster.falls_after, cluster.next_leader = 4, "b"
     text = "Server not partition leader: 'b' leads partition 0 of stream 's'"

@@ -13,7 +13,6 @@ from types import SimpleNamespace
 import anyio
 import grpc
 import pytest
-import released
 from calls import TIMEOUT, create, publish, refused
 from client_support import in_thread, on_asyncio, on_trio, run, take
 from cluster import STREAM, Cluster
@@ -159,8 +158,7 @@ def test_heartbeats_pass_through_a_proxy(server, proxied):
         assert [next(call) for _ in range(3)] == [b"", HEARTBEAT, HEARTBEAT]
 
 
-@pytest.mark.timeout(900)  # the released version may have to be built first
-def test_quiet_partition_of_a_server_without_heartbeats_raises_no_alarm(tmp_path):
+def test_quiet_partition_of_a_server_without_heartbeats_raises_no_alarm(server, tmp_path, monkeypatch):
     async def scenario():
         async with lc.connect(address, options=IMPATIENT) as client, client.subscribe(stream) as reader:
             with anyio.move_on_after(LONGER_THAN_THE_LIMIT):
@@ -168,9 +166,9 @@ def test_quiet_partition_of_a_server_without_heartbeats_raises_no_alarm(tmp_path
             await client.publish(stream, b"late")
             assert ((await anext(reader)).value, reader.faults) == (b"late", 0)
 
-    server = Server(tmp_path / "server")
-    server.environment |= released.environment(released.RELEASES["0.3.0"])
-    with server, nginx_before(server.address, tmp_path) as address:
+    # Our server does not know this header, just as the original server does not know the real one.
+    monkeypatch.setattr("liftbridge.client._connections.connection.HEARTBEAT_HEADER", "unknown-header")
+    with nginx_before(server.address, tmp_path) as address:
         stream = create(server.api())
         run("trio", scenario)
 

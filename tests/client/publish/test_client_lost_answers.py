@@ -34,7 +34,7 @@ def relay(shared):
 
 @pytest.fixture
 def earlier(monkeypatch):
-    """As if the server had an earlier version, which stores a message again that is sent again."""
+    """As if the server were the original Liftbridge, which stores a message again that is sent again."""
 
     async def takes_numbers(_) -> bool:
         return False

@@ -1,7 +1,6 @@
-"""A refused message does not fail its neighbours, even on a server where it leaves a gap in their numbers."""
+"""A refused message does not fail its neighbours."""
 
 import pytest
-import released
 from calls import create, read_all
 from harness import Server
 from relay import Relay
@@ -12,15 +11,9 @@ from liftbridge.client import sync
 BEYOND_RETENTION = lc.Outgoing(b"", headers={"Liftbridge-Delay": b"720h"})
 
 
-pytestmark = pytest.mark.timeout(900)  # the released version may have to be built first
-
-
-@pytest.fixture(scope="module", params=["current", pytest.param("0.6.0", marks=pytest.mark.long)])
-def shared(request, tmp_path_factory):
-    server = Server(tmp_path_factory.mktemp("server") / "server")
-    if request.param != "current":
-        server.environment = released.environment(released.RELEASES[request.param])
-    with server:
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("server") / "server") as server:
         yield server
 
 

@@ -1,12 +1,9 @@
 """A job that kills real workers, in a stream whose partitions have different leaders."""
 
 import contextlib
-import os
 import subprocess
 import sys
 
-import pytest
-import released
 from calls import TIMEOUT
 from queue_support import GROUP
 from servers import NO_FAILOVER, Servers, until
@@ -28,9 +25,7 @@ with connect(sys.argv[1]) as client:
 """
 
 
-@pytest.mark.timeout(900)  # the released version may have to be built first
-def test_only_the_guilty_job_of_a_released_worker_dies(tmp_path):
-    environment = os.environ | released.environment(released.RELEASES["0.3.0"])
+def test_only_the_guilty_job_dies(tmp_path):
     with (
         Servers(tmp_path, 2, {**NO_FAILOVER, "cursors.stream.partitions": 1}) as servers,
         sync.connect(servers[0].address) as client,
@@ -46,7 +41,7 @@ def test_only_the_guilty_job_of_a_released_worker_dies(tmp_path):
         def replace_the_dead():
             if not workers or workers[-1].poll() is not None:
                 command = [sys.executable, "-c", WORKER, servers[0].address]
-                workers.append(stack.enter_context(subprocess.Popen(command, env=environment, stdout=runs)))
+                workers.append(stack.enter_context(subprocess.Popen(command, stdout=runs)))
                 stack.callback(workers[-1].kill)
             return [each.done + each.dead for each in client.cluster.queues("s")] == [12]
 

@@ -330,7 +330,7 @@ def test_cancelled_wait_loses_no_job(server, plain, backend):
 
 
 def test_server_without_queues_says_so():
-    with Cluster() as old, sync.connect(*old.addresses) as client:
+    with Cluster() as original, sync.connect(*original.addresses) as client:
         for call in (lambda: client.work("s", print, group=GROUP), client.cluster.queues):
-            with pytest.raises(lc.UnsupportedError, match=r"no work queues.*update the server"):
+            with pytest.raises(lc.UnsupportedError, match="update the server"):
                 call()

@@ -1,4 +1,4 @@
-"""Filters of subscriptions and groups, and `latest`: with this server, and with released ones."""
+"""Filters of subscriptions and groups, and `latest`: applied by the server, and by the client."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from datetime import timedelta
 import anyio
 import filter_model
 import pytest
-import released
 from calls import fresh, until
 from client_support import on_asyncio, run, take
 from harness import Server
@@ -18,11 +17,10 @@ from servers import NO_FAILOVER, Servers
 from table_support import offsets
 
 import liftbridge.client as lc
-from liftbridge.client import sync
+from liftbridge.client import Subscription, sync
 
 CONFIG = {"cursors.stream.partitions": 1, "streams.sync.policy": "never"}
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef0123456789abcdef"}
-pytestmark = pytest.mark.timeout(900)  # a released version may have to be built first
 
 
 @pytest.fixture(scope="module")
@@ -31,15 +29,20 @@ def current(tmp_path_factory):
         yield running
 
 
-@pytest.fixture(scope="module", params=["current", "b2ea1f6", "820495f"])
-def server(request, tmp_path_factory):
-    """Each version of the server."""
-    if request.param == "current":
-        yield request.getfixturevalue("current")
-        return
-    environment = {**released.environment(request.param), **KEY}
-    with Server(tmp_path_factory.mktemp("released"), CONFIG, environment=environment) as running:
-        yield running
+@pytest.fixture(params=["server filters", "client filters"])
+def server(request, current, monkeypatch):
+    """The server, which in the second case sees only the fields that the original Liftbridge knows."""
+    subscribe_on = Subscription._subscribe_on
+
+    async def without_extensions(self, *arguments):
+        for field, _ in self._request.ListFields():
+            if field.number >= 1000:
+                self._request.ClearField(field.name)
+        return await subscribe_on(self, *arguments)
+
+    if request.param == "client filters":
+        monkeypatch.setattr(Subscription, "_subscribe_on", without_extensions)
+    return current
 
 
 def create(client, **settings):
@@ -167,30 +170,6 @@ def test_a_subscription_continues_at_its_reported_position(tmp_path):
             publish(client, name, "x")
             progress = messages.progress()
             assert (progress.offset, progress.skipped, messages.faults) == (3, 1, 1)
-
-
-def test_a_subscription_continues_across_an_upgrade_and_back(tmp_path):
-    """Each server decides anew who applies the filter."""
-    servers = Servers(tmp_path, 2)
-    old, new = servers.all
-    new.config["clustering.session.timeout"] = "10s"
-    old.environment = released.environment(released.RELEASES["0.7.0"])
-    with servers, sync.connect(*(each.address for each in servers.all)) as client:
-        name = create(client, replication_factor=2)
-        with client.subscribe(name, 0, start=0, keys=[b"k"]) as messages:
-            for turn, leader in enumerate([*servers.all, *servers.all]):
-                until(lambda: len(client.stream(name).partitions[0].isr) == 2)
-                client.cluster.elect(name, leader=leader.server_id)
-                until(lambda leader=leader: client.stream(name).partitions[0].leader == leader.server_id)
-                for key in (b"x", b"k", b"x"):
-                    client.publish(
-                        name, b"%d" % turn, key=key, ack_policy=lc.AckPolicy.ALL, at_least_once=True
-                    )
-                found = next(
-                    message for message in messages if message.key != b"k" or message.value == b"%d" % turn
-                )
-                assert found.key == b"k"
-                assert client.latest(name, key=b"k").value == b"%d" % turn
 
 
 def test_latest_is_the_newest_of_all_partitions(server):

@@ -226,7 +226,7 @@ CLUSTER_RPCS["ExplainMessage"] = RpcAuthorizationRule(
         RequiredPermission("Subscribe", field="stream", only_with="resume"),
     )
 )
-# PlanRestore and RestoreState reuse existing actions, so that older policies still allow a restore.
+# PlanRestore and RestoreState are steps of a restore, so they have no actions of their own.
 CLUSTER_RPCS["PlanRestore"] = RpcAuthorizationRule(
     (
         RequiredPermission("BeginRestore", resource="*"),

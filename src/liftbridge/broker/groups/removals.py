@@ -63,7 +63,7 @@ class RemovalHistory:
         """Return the error for a consumer, with the cause if it was removed."""
         if (cause := self._causes.get((group_id, consumer_id))) is None:
             return error
-        # Older clients recognize an error by the beginning of its text.
+        # Clients of the original Liftbridge recognize an error by the beginning of its text.
         return MetadataError(
             error.reason, f"{error.text} (consumer {shown(consumer_id)} {cause})", error.code
         )

@@ -5,8 +5,7 @@ mirror has assigned to other messages. Each subscription therefore starts at the
 anchor. If the source has the same message at that offset, the logs are identical up to there.
 
 Retention, compaction or a purge may have removed the anchor on either side. The mirror then continues,
-unless the source reports an unclean election that no comparison has covered yet. Earlier versions do not
-report unclean elections.
+unless the source reports an unclean election that no comparison has covered yet.
 
 Invariant: nothing is appended after the anchor until `confirmed` is true.
 """

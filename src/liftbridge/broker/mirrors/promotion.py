@@ -27,7 +27,6 @@ import trio
 
 from liftbridge.broker.authz.recording import RecordingPermission
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.mirrors.creation import OLDER_SOURCE
 from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher, PartitionEnd
 from liftbridge.broker.mirrors.errors import MirrorError
 from liftbridge.broker.mirrors.sources import MirrorSourceRegistry
@@ -97,9 +96,6 @@ class MirrorPromoter:
                 response.warnings.extend(await self._prepare(stream, request.catch_up_ms / 1000))
             # Recording begins now, and the source may have added subjects and partitions to the mirror.
             await permission.check(None, self._current(stream))
-            followed = (self._current(stream).mirror or mirror_of(stream)).followed
-            if followed is not None and not followed.all_state:
-                response.warnings.append(OLDER_SOURCE)
             ends = await self._complete(stream)
             stream = self._current(stream)
         with trio.move_on_after(LEADERS_TIMEOUT):
@@ -141,7 +137,7 @@ class MirrorPromoter:
                         f"{dead.name} may still have dead letters that were just erased in the source, so "
                         f"repeat recent erasures here: {last.problem}"
                     )
-            # A login that was set up for an older version may lack permission to read the dead letters.
+            # The dead letters need a permission of their own, whose lack must not prevent a failover.
             ends = await self._wait_for_ends(dead, goals, seconds, _STILL_COPIES, unless_refused=True)
             if any(end.refused for end in ends.values()):
                 warnings.append(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
-from liftbridge.admin.groups import ConsumerGroupListing, delete_group, find_groups
+from liftbridge.admin.groups import ConsumerGroupListing, find_groups
 from liftbridge.admin.values import check_text, reset_target
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
@@ -239,7 +239,7 @@ async def _delete(options: argparse.Namespace, client: lc.Client, output: Comman
     if options.stream is not None:
         await _delete_stream(name, options.stream, client, output)
         return
-    if not await delete_group(client, name):
+    if not await client.cluster.delete_group(name):
         text = f"there is no group {name!r}, with members or positions; see `liftbridge group list`"
         raise CommandError(text, ExitStatus.NOT_FOUND)
     output.result(f"group {plain(name)} is deleted", {"group": name, "deleted": True})

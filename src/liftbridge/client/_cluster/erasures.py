@@ -18,11 +18,9 @@ from liftbridge.client.errors import (
     InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
-    UnsupportedError,
 )
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, RESERVED_NAMES
-from liftbridge.protocol.reasons import Reason
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.util.concurrency import MAX_CONCURRENT_VISITS, visit_all
 from liftbridge.util.quantities import INT64_MAX
 
@@ -61,7 +59,7 @@ class Erasure:
     """The replicas that have not finished erasing."""
     recorded: bool = True
     """Whether backups and mirrors will also erase messages that no replica had any more. For a key, that
-    needs a finished upgrade to 0.9.0, and room in the cluster's record of erased keys."""
+    needs room in the cluster's record of erased keys."""
     dead_letters: tuple[int, ...] | None = None
     """The offsets of the copies that this call has found in `<stream>.dead`. None without such a stream."""
     older_dead_letters: tuple[int, ...] = ()
@@ -101,7 +99,7 @@ class ClusterErasureMixin(ClusterMixinBase):
             ValueError: An offset is negative or too large.
             NotFoundError: The stream or partition does not exist, or an offset is not committed yet.
             InvalidArgumentError: `partition` is required, or there are too many offsets.
-            RpcError: With FAILED_PRECONDITION, if the leader is unreachable or a server is too old.
+            RpcError: With FAILED_PRECONDITION, if the leader is unreachable.
         """
         if isinstance(offset, str | bytes | bool):
             raise TypeError(f"an offset must be an integer, not {offset!r}")
@@ -130,8 +128,7 @@ class ClusterErasureMixin(ClusterMixinBase):
         Raises:
             ValueError: The key is empty.
             NotFoundError: The stream does not exist.
-            UnsupportedError: The server is older than 0.6.0.
-            RpcError: With FAILED_PRECONDITION, if a leader is unreachable or the upgrade is not finished.
+            RpcError: With FAILED_PRECONDITION, if a leader is unreachable.
         """
         if not key:
             raise ValueError("the key to erase must not be empty")
@@ -143,14 +140,9 @@ class ClusterErasureMixin(ClusterMixinBase):
             request = cluster_pb2.DeleteMessagesRequest(
                 stream=stream, stream_id=stream_id, partition=partition, key=key
             )
-            try:
-                response: cluster_pb2.DeleteMessagesResponse
-                response = await self._call("DeleteMessages", request, timeout)
-            except InvalidArgumentError as error:
-                if stream in RESERVED_NAMES or not stream:
-                    raise
-                text = "this server cannot erase a key; upgrade the cluster to 0.6.0 or later"
-                raise UnsupportedError.of(Reason.UNIMPLEMENTED, text) from error
+            response: cluster_pb2.DeleteMessagesResponse = await self._call(
+                "DeleteMessages", request, timeout
+            )
             return response
 
         async def wait_erased(first: cluster_pb2.DeleteMessagesResponse) -> Erasure:
@@ -171,7 +163,7 @@ class ClusterErasureMixin(ClusterMixinBase):
     async def _partitions_to_search(self, stream: str, timeout: float) -> tuple[str, dict[int, int]]:
         """Return the UUID of a stream and the known sizes of its partitions, if a key can be in several."""
         # Without this knowledge, the partitions are searched one at a time, which reports any lasting error.
-        with suppress(NotFoundError, PermissionDeniedError, UnsupportedError, InvalidArgumentError):
+        with suppress(NotFoundError, PermissionDeniedError, InvalidArgumentError):
             info = await self._router.stream(stream, timeout)
             if len(info.partitions) > 1 and not info.keyed:
                 request = cluster_pb2.DescribeStreamsRequest(streams=[stream], omit_oldest_time=True)
@@ -218,7 +210,7 @@ class ClusterErasureMixin(ClusterMixinBase):
         )
 
     async def _unreached_letters(self, stream: str, timeout: float | None) -> tuple[PendingErasure, ...]:
-        """Return an entry for the dead letters of a stream, which servers before 0.10 do not erase."""
+        """Return an entry for the dead letters of a stream, which servers of 0.9.0 do not erase."""
         dead = stream + DEAD_LETTER_SUFFIX
         self._router.forget(dead)
         try:

@@ -103,14 +103,12 @@ class ClusterMirrorMixin(ClusterMixinBase):
             settings=cluster_pb2.StreamSettings(**requested(settings)),
         )
         try:
-            request.dry_run = warn is not None
-            response = await self._call("CreateMirror", request, timeout)
             if warn is not None:
-                for text in response.warnings:
+                request.dry_run = True
+                for text in (await self._call("CreateMirror", request, timeout)).warnings:
                     warn(text)
-            if response.dry_run:  # older servers ignore `dry_run` and have already created the mirror
                 request.dry_run = False
-                response = await self._call("CreateMirror", request, timeout)
+            response = await self._call("CreateMirror", request, timeout)
             return dataclass_of(CreatedMirror, response)
         finally:
             self._router.forget(name)

@@ -12,15 +12,12 @@ from typing import Any, Literal
 
 from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client._cluster.groups import ResetTarget, set_target
-from liftbridge.client._queues.calls import no_queues
 from liftbridge.client._subscribe.coverage import period_between, report_uncovered
-from liftbridge.client.errors import UnsupportedError
 from liftbridge.proto import queue_pb2
 from liftbridge.protocol.coverage import UncoveredPeriod, by_partition
 from liftbridge.protocol.names import QUEUE_SERVICE
 
 _DEAD_JOBS_PAGE_SIZE = 1000
-_ORIGINAL_QUEUE_METHODS = ("DescribeQueues", "RetryDeadJobs", "PurgeQueue")
 _SUMMED_FIELDS = (
     *("waiting", "in_progress", "delayed", "dead"),
     *("done", "deliveries", "redeliveries", "removed", "purged", "dead_letters"),
@@ -306,13 +303,7 @@ class ClusterQueueAdminMixin(ClusterMixinBase):
 
     async def _call_for_queues(self, method: str, request: Any, timeout: float | None) -> Any:
         payload = request.SerializeToString()
-        try:
-            raw = await self._router.call(QUEUE_SERVICE + method, payload, timeout or self._options.timeout)
-        except UnsupportedError as error:
-            if method in _ORIGINAL_QUEUE_METHODS:
-                raise no_queues(error) from None
-            text = f"this server is of an earlier version, which does not have {method}; upgrade it first"
-            raise error.reworded(UnsupportedError, text) from None
+        raw = await self._router.call(QUEUE_SERVICE + method, payload, timeout or self._options.timeout)
         return getattr(queue_pb2, f"{method}Response").FromString(raw)
 
 

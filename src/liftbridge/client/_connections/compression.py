@@ -1,8 +1,8 @@
 """Compresses a client's requests, and asks for compressed responses, as `Options.compression` says.
 
 A server that does not know `liftbridge-compression` ignores it, but it refuses a call whose requests have an
-unknown encoding. Requests therefore use zstd only if the server has announced it in its SETTINGS. Older
-servers and proxies get gzip.
+unknown encoding. Requests therefore use zstd only if the server has announced it in its SETTINGS. Behind a
+proxy, they use gzip.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class ConnectionCompression:
 
 
 class ResponseCompression(ConnectionCompression):
-    """Compression of the responses alone, which even servers before 0.5.0 tolerate, since they ignore it.
+    """Compression of the responses alone, for single calls on a connection without compression.
 
     A call that is opened with `metadata` must get this object as its `compression`.
     """

@@ -12,10 +12,10 @@ from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client.errors import (
     AlreadyMemberError,
     ConsumerFencedError,
+    NotFoundError,
     Reason,
     RpcError,
     StatusCode,
-    StreamNotFoundError,
 )
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.group_member import Member, Recovery
@@ -62,7 +62,7 @@ class GroupMembershipClient:
             if error.code is not StatusCode.FAILED_PRECONDITION:
                 raise
             if error.reason == Reason.STREAM_NOT_FOUND:
-                raise error.reworded(StreamNotFoundError) from error
+                raise error.reworded(NotFoundError) from error
             if error.cut_off:  # an earlier attempt may have succeeded, with its response lost
                 with suppress(RpcError):
                     await self.leave()

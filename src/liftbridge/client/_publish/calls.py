@@ -82,7 +82,8 @@ class PublishCall:
     def fall_back(self, error: RpcError) -> bool:
         """Stop using batches on the connection if they may have caused `error`, and return whether they may.
 
-        The server may be older or have a low limit for requests, or a proxy may admit only certain methods.
+        The original Liftbridge server has no batches, a server may have a low limit for requests, and a proxy
+        may admit only certain methods.
         """
         if not self.has_batches or not self.is_open:
             return False

@@ -5,10 +5,7 @@ expires, the server rejects all later messages, and the publisher resends them w
 that cannot be resent are lost, which is logged as a warning. A call that breaks is logged too, because only a
 call that ends cleanly proves that the server has read all messages.
 
-Invariants:
-- At most `_MAX_RETAINED_BYTES` are retained, and nothing if the client's token cannot change.
-- Servers up to 0.7.0 report an expired token as a missing permission. Messages that are rejected for that are
-  resent at most once per `_MIN_RENEWAL_INTERVAL`, so that a client without it does not keep fetching tokens.
+Invariant: at most `_MAX_RETAINED_BYTES` are retained, and nothing if the client's token cannot change.
 """
 
 from __future__ import annotations
@@ -20,12 +17,11 @@ from collections import OrderedDict
 import anyio
 
 from liftbridge.client._publish.future import PublishFuture
-from liftbridge.client.errors import PermissionDeniedError, Reason, RpcError
+from liftbridge.client.errors import Reason, RpcError
 
 # Enough to cover all messages that were sent but that the server has not read yet.
 _MAX_RETAINED_BYTES = 4 << 20
-_MIN_RENEWAL_INTERVAL = 10.0  # seconds
-_MIN_WARNING_INTERVAL = 10.0
+_MIN_WARNING_INTERVAL = 10.0  # seconds
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -37,7 +33,7 @@ class FireAndForgetTracker:
         self._stream = stream
         self._sent: OrderedDict[str, tuple[bytes, int]] = OrderedDict()
         self._bytes = 0
-        self._renewed = self._warned = -math.inf
+        self._warned = -math.inf
         self._lost = 0  # messages rejected since the last warning
         self.unconfirmed = 0  # messages sent on the current call
         self.maybe_lost = 0
@@ -77,23 +73,16 @@ class FireAndForgetTracker:
         self._sent.clear()
         self._bytes = 0
 
-    def refused(self, correlation_id: str, error: RpcError, *, renewing: bool) -> PublishFuture | None:
-        """Handle a rejection. Return the message if it should be resent with a fresh token, or None if lost.
-
-        `renewing` says whether the call is already ending in order to renew its token.
-        """
+    def refused(self, correlation_id: str, error: RpcError) -> PublishFuture | None:
+        """Handle a rejection. Return the message if it needs a fresh token, or None if it is lost."""
         encoded, partition = self._sent.pop(correlation_id, (b"", 0))
         self._bytes -= len(encoded)
         self.unconfirmed = max(0, self.unconfirmed - 1)
-        now = anyio.current_time()
-        has_expired = error.reason == Reason.UNAUTHENTICATED
-        due = has_expired or renewing or now >= self._renewed + _MIN_RENEWAL_INTERVAL
-        if encoded and due and isinstance(error, PermissionDeniedError):
-            self._renewed = now
+        if encoded and error.reason == Reason.UNAUTHENTICATED:
             return PublishFuture(correlation_id, encoded, partition)
         self._lost += 1
         self.maybe_lost += 1
-        if now >= self._warned + _MIN_WARNING_INTERVAL:
+        if (now := anyio.current_time()) >= self._warned + _MIN_WARNING_INTERVAL:
             logger.warning(
                 "publisher of stream %r: messages without acks were refused and are lost, %d since the last "
                 "warning: %s",

@@ -158,9 +158,7 @@ class ResponseHandler:
 
     def _on_fire_and_forget_refusal(self, correlation_id: str, error: api_pb2.PublishAsyncError) -> None:
         refusal = self._refusal_of(error)
-        resend = self._outbox.fire_and_forget.refused(
-            correlation_id, refusal, renewing=self._main.is_renewing
-        )
+        resend = self._outbox.fire_and_forget.refused(correlation_id, refusal)
         if resend is not None:
             # This flag makes the dispatcher half-close the call, so that the server still reports the
             # rejections of all messages sent so far.
@@ -174,8 +172,8 @@ class ResponseHandler:
     def _on_refusal(self, call: PublishCall, future: PublishFuture, error: api_pb2.PublishAsyncError) -> None:
         refusal = self._refusal_of(error)
         future.may_be_stored |= may_have_stored(refusal)
-        if self._main.has_ack and isinstance(refusal, PermissionDeniedError) and self._router.renews_token:
-            # Servers recheck the call's token for each message, so it may have expired during the call.
+        if self._main.has_ack and refusal.reason == Reason.UNAUTHENTICATED and self._router.renews_token:
+            # Servers recheck the call's token for each message, and it has expired during the call.
             if call.to_leader:
                 self._router.invalidate_token(call.rpc.token)
                 raise refusal  # ends this leader's call; its messages are resent through any server

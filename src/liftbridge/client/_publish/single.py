@@ -1,9 +1,9 @@
 """Publishing of a single message, and translation of the server's rejections into exceptions.
 
 A message without an ack may or may not be stored. If it has a sequence number (`producers.py`), it is resent
-and the server stores it only once. Older servers do not support sequence numbers, so the client raises
-`UnknownOutcomeError`, unless the caller prefers a duplicate to a loss (`at_least_once`). A message that
-certainly never reached a server is always resent.
+and the server stores it only once. The original Liftbridge server knows no sequence numbers, so the client
+then raises `UnknownOutcomeError`, unless the caller prefers a duplicate to a loss (`at_least_once`). A
+message that certainly never reached a server is always resent.
 
 The first attempt of a numbered message goes to the partition leader if a connection to it is open. All other
 attempts go to any server.
@@ -295,10 +295,10 @@ def refusal_of(ack: api_pb2.Ack) -> RpcError:
     if ack.ackError == api_pb2.Ack.INCORRECT_OFFSET:
         error = IncorrectOffsetError.of(
             Reason.INCORRECT_OFFSET,
-            f"incorrect expected offset: stream {ack.stream!r} has optimistic_concurrency_control, and this "
-            "older server expects offset 0 of every message that is published to a subject",
+            f"incorrect expected offset: stream {ack.stream!r} has optimistic_concurrency_control, and the "
+            "original server expects offset 0 of every message that is published to a subject",
         )
-        error.advice = "publish to the stream by its name, or upgrade the server"
+        error.advice = "publish to the stream by its name"
         return error
     if ack.ackError == api_pb2.Ack.TOO_LARGE:
         text = "the message is larger than clustering.replication.max.bytes allows"

@@ -186,7 +186,7 @@ class ReconnectingWorkerCall:
 
     def _mark_live(self, response: queue_pb2.WorkResponse) -> None:
         if self.opening.ordered and not response.opened.ordered:
-            raise UnsupportedError.of(Reason.UNIMPLEMENTED, "the leader has ignored `ordered`")
+            raise UnsupportedError.of(Reason.UNIMPLEMENTED, "the leader does not know ordered queues")
         self.live = True
         self.holdings.reserve_seconds = response.opened.reserve_ms / 1000
         response.received = response.received or 1
@@ -212,8 +212,6 @@ class ReconnectingWorkerCall:
     async def _raise_if_permanent(self, error: RpcError, *, was_live: bool) -> None:
         """Raise `error` if it is permanent, and warn if a temporary outage lasts long."""
         outage = math.inf if self._served_at is None else monotonic() - self._served_at
-        if isinstance(error, UnsupportedError):
-            raise no_queues(error, ordered=self.opening.ordered) from None
         if isinstance(error, UnauthenticatedError):
             temporary = self._router.renews_token and outage < TOKEN_RENEWAL_TIMEOUT
         elif isinstance(error, NotFoundError):
@@ -237,9 +235,3 @@ class ReconnectingWorkerCall:
             return True  # assume that the stream exists; the next call checks again
         except NotFoundError:
             return False
-
-
-def no_queues(error: UnsupportedError, *, ordered: bool = False) -> UnsupportedError:
-    """Return the error for a server that does not implement work queues, or ordered ones."""
-    kind = "ordered" if ordered else "work"
-    return error.reworded(UnsupportedError, f"this server has no {kind} queues: it is of an earlier version")

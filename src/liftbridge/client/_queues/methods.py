@@ -165,8 +165,7 @@ class ClientWorkQueueMixin:
         Raises:
             NotFoundError: The stream does not exist, or the stream or the queue was deleted.
             UnsupportedError: The server does not support work queues, or ordered ones.
-            RpcError: With FAILED_PRECONDITION, if cursors are disabled, a server is too old, or `ordered`
-                needs an upgrade to be finished.
+            RpcError: With FAILED_PRECONDITION, if cursors are disabled.
             ValueError: A number is out of range.
         """
         check_numbers(max_deliver=max_deliver, retry_delay=retry_delay, max_retry_delay=max_retry_delay)

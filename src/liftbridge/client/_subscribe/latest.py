@@ -4,7 +4,7 @@ Unless the stream is keyed, a key may be in any partition. Each partition is rea
 until a message matches or the messages are older than the best match so far.
 
 The request sets the field `newestOnly`. The server then waits until the messages already in its log are
-committed, and returns nothing for a deleted key. Servers without filter support ignore that field.
+committed, and returns nothing for a deleted key. The original Liftbridge server ignores that field.
 
 Invariant: if a partition cannot be searched, the call fails. It never returns an older message instead.
 """

@@ -7,14 +7,13 @@ Retention or a purge may remove messages before a slow reader gets them, and the
 oldest one. Because the client sends the header `liftbridge-gaps`, the server announces such a gap with an
 empty gRPC message, followed by one that contains only the next offset. Ordinary messages are never empty.
 
-With a filter, the server reports its position in the same way, so that the subscription can resume there. A
-server that does not confirm the filter sends all messages, and the client filters them. The client checks for
-the confirmation on each call, because the servers of a cluster may run different versions.
+With a filter, the server reports its position in the same way, so that the subscription can resume there. The
+original Liftbridge server does not confirm the filter and sends all messages, so the client filters them.
 
 With "latest_per_key", a third kind of report says that the current values were sent, and at which offset the
 changes continue. Until then, the client resubscribes with the same start position and its next offset.
 
-The call is `SubscribeBatches`, or `Subscribe` on a connection whose server lacks that.
+The call is `SubscribeBatches`, or `Subscribe` if the original server or a proxy turns that down.
 
 Invariants:
 - Messages are returned once each, in offset order.
