@@ -1,4 +1,4 @@
-"""Generate the reference of the Python client, the commands, the configuration keys and the errors.
+"""Generate the reference of the Python client, the commands, the configuration keys, errors and conditions.
 
 Usage: generate.py [--check]. With --check, nothing is written, and the exit status is 1 if a page is stale.
 
@@ -23,6 +23,7 @@ from liftbridge.bench import main as bench
 from liftbridge.broker.config.reference import documented_keys
 from liftbridge.cli import commands, flags
 from liftbridge.cli import main as cli
+from liftbridge.protocol.conditions import Scope, conditions_of
 from liftbridge.protocol.reasons import ERROR_CLASSES, Reason
 
 REFERENCE = Path(__file__).parent / "reference"
@@ -349,6 +350,26 @@ def errors_page() -> Iterator[str]:
     yield with_tables("errors.md", {heading: table(headings, rows) for heading, rows in sections.items()})
 
 
+# The conditions of the status
+
+
+def conditions_page() -> Iterator[str]:
+    """Replace the tables in the page, one for each scope."""
+    tables = {}
+    for heading, scope, subject in (
+        ("Servers", Scope.SERVER, "the server has"),
+        ("Partitions", Scope.PARTITION, "the partition has"),
+        ("Placement", Scope.PLACEMENT, "the cluster has"),
+        ("Work", Scope.WORK, "the queue or group has"),
+    ):
+        rows = (
+            (f"`{label}`", each.severity.name.lower(), escape(each.text), escape(each.remedy))
+            for label, each in conditions_of(scope).items()
+        )
+        tables[heading] = table(("cause", "severity", subject, "remedy"), rows)
+    yield with_tables("conditions.md", tables)
+
+
 def main() -> int:
     """Write or check the pages, and return the exit status."""
     pages = {
@@ -358,6 +379,7 @@ def main() -> int:
         "commands": commands_page(),
         "configuration": configuration_page(),
         "errors": errors_page(),
+        "conditions": conditions_page(),
     }
     status = 0
     for name, paragraphs in pages.items():

@@ -13,6 +13,7 @@ from liftbridge.client import (
     PlacementRisk,
     Problem,
 )
+from liftbridge.protocol.conditions import Scope, Severity, StatusCondition
 
 SERVER = BrokerStatus("a", (), "", BrokerState.ACTIVE, 1, 1, 1, True, True, 1, "")
 HEALTHY = ClusterStatus("id", "a", (SERVER,), 1, 9, 0, 0, 0, 0, (), 1)
@@ -39,6 +40,7 @@ def replicas_report(cause):
         (servers(problems=(Problem("silent", "why"),)), "b and c do not answer", True),
         (servers(problems=(Problem("clock_skew", "why"),)), "b and c report problems", False),
         (servers(problems=(Problem("task_failed", "why"),)), "b and c report problems", False),
+        (servers(problems=(Problem("of_a_later_version", "why"),)), "b and c report problems", True),
         (servers(notices=("a rule never applies",)), "", False),
         ({"offline": 2}, "2 partitions have no leader", True),
         ({"failing": 1}, "1 partition does not store messages or cannot be read", True),
@@ -49,10 +51,13 @@ def replicas_report(cause):
         (replicas_report("log_damaged"), "1 partition has damaged messages", True),
         (replicas_report("nats_refused"), "1 partition has subjects that NATS refuses", True),
         (replicas_report("ids_forgotten"), "1 partition has forgotten message ids", False),
+        (replicas_report("too_few_in_sync"), "", False),  # the count `under_min_isr` decides
+        (replicas_report("of_a_later_version"), "1 partition has the problem of_a_later_version", False),
         (replicas_report("mirror_behind"), "mirror orders stays behind its source", False),
         (replicas_report("mirror_of_a_later_version"), "1 mirror does not copy", False),
         ({"risks": (PlacementRisk("zone_shared", "why", "", ()),)}, "why", False),
         ({"risks": (PlacementRisk("few_replicas", "why", "", ()),)}, "", False),
+        ({"risks": (PlacementRisk("of_a_later_version", "why", "", ()),)}, "", False),
         ({"risks": (PlacementRisk("no_worker", "why", "", ()),)}, "", False),
         ({"risks": (PlacementRisk("jobs_dying", "why", "", ()),)}, "", False),
         ({"risks": (PlacementRisk("no_member", "why", "", ()),)}, "", False),
@@ -64,3 +69,17 @@ def test_summary_level_and_waiting_agree(fields, summary, is_awaited):
     assert "; ".join(problems_of(status)) == summary
     assert any(each.level != "note" for each in findings) == bool(summary)
     assert any(each.pending for each in findings) == is_awaited
+
+
+@pytest.mark.parametrize("condition", [each for each in StatusCondition if each.label != "too_few_in_sync"])
+def test_each_condition_counts_as_its_severity_says(condition):
+    risk = {"risks": (PlacementRisk(condition.label, "why", "", ()),)}
+    reports = {
+        Scope.SERVER: servers(problems=(Problem(condition.label, "why"),)),
+        Scope.PARTITION: replicas_report(condition.label),
+        Scope.PLACEMENT: risk,
+        Scope.WORK: risk,
+    }
+    for status in (replace(HEALTHY, **reports[scope]) for scope in Scope if scope in condition.scope):
+        assert bool(problems_of(status)) == (condition.severity is not Severity.NOTE)
+        assert any(each.pending for each in findings_of(status)) == (condition.severity is Severity.FAULT)

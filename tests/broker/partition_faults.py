@@ -35,7 +35,6 @@ from liftbridge.broker.app import LiftbridgeServer
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config import load
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
@@ -43,6 +42,7 @@ from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, ElectionMode, LeaderChange
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.conditions import StatusCondition
 
 T = TypeVar("T")
 
@@ -69,7 +69,7 @@ class Fault:
     """
 
     name: str
-    cause: PartitionProblemCause
+    cause: StatusCondition
     ends: str
     stores: bool = False
     reads: bool = False
@@ -80,69 +80,69 @@ class Fault:
 FAULTS = (
     Fault(
         "NATS is gone",
-        PartitionProblemCause.NATS_DOWN,
+        StatusCondition.NATS_DOWN,
         ends="the connection is back",
         reads=True,
         publishers="gRPC publishers an error that says so",
     ),
     Fault(
         "NATS refuses the subscription",
-        PartitionProblemCause.NATS_REFUSED,
+        StatusCondition.NATS_REFUSED,
         ends="NATS takes the subscription; it is asked every few seconds",
         reads=True,
         publishers="gRPC publishers of the leader's server UNKNOWN with the reason; NATS publishers no ack",
     ),
     Fault(
         "less free than streams.disk.min.free",
-        PartitionProblemCause.DISK_FULL,
+        StatusCondition.DISK_FULL,
         ends="a tenth more than that is free",
         reads=True,
     ),
     Fault(
         "the file system takes no message",
-        PartitionProblemCause.DISK_FULL,
+        StatusCondition.DISK_FULL,
         ends="a message or a trial is written",
         reads=True,
     ),
-    Fault("no room to open the log", PartitionProblemCause.DISK_FULL, ends="the log opens"),
+    Fault("no room to open the log", StatusCondition.DISK_FULL, ends="the log opens"),
     Fault(
         "the master key is missing",
-        PartitionProblemCause.KEY_MISSING,
+        StatusCondition.KEY_MISSING,
         ends="the key is in the file streams.encryption.old.keys.file, or the server starts with it",
     ),
-    Fault("too many open files", PartitionProblemCause.TOO_MANY_FILES, ends="the log opens"),
+    Fault("too many open files", StatusCondition.TOO_MANY_FILES, ends="the log opens"),
     Fault(
         "too many open files for an idle log",
-        PartitionProblemCause.TOO_MANY_FILES,
+        StatusCondition.TOO_MANY_FILES,
         ends="a message or a trial is written",
     ),
-    Fault("the log cannot be opened", PartitionProblemCause.LOG_UNREADABLE, ends="the log opens"),
+    Fault("the log cannot be opened", StatusCondition.LOG_UNREADABLE, ends="the log opens"),
     Fault(
         "the log is damaged as a whole",
-        PartitionProblemCause.LOG_DAMAGED,
+        StatusCondition.LOG_DAMAGED,
         ends="somebody restores the files, and the log opens",
     ),
     Fault(
         "a write fails",
-        PartitionProblemCause.WRITE_FAILED,
+        StatusCondition.WRITE_FAILED,
         ends="a message or a trial is written",
         reads=True,
     ),
     Fault(
         "an fdatasync fails",
-        PartitionProblemCause.WRITE_FAILED,
+        StatusCondition.WRITE_FAILED,
         ends="the log is opened again, which checks the disk",
     ),
     Fault(
         "nobody leads the partition",
-        PartitionProblemCause.NO_LEADER,
+        StatusCondition.NO_LEADER,
         ends="a server with all of its messages is up",
         publishers="no ack",
         subscribers='FAILED_PRECONDITION, "nobody leads"',
     ),
     Fault(
         "too few replicas are in sync",
-        PartitionProblemCause.TOO_FEW_IN_SYNC,
+        StatusCondition.TOO_FEW_IN_SYNC,
         ends="enough replicas have caught up",
         stores=True,
         reads=True,

@@ -9,8 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from liftbridge.broker.partition_health import PartitionProblemCause, log_problem, metadata_problem
+from liftbridge.broker.partition_health import log_problem, metadata_problem
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord, StreamSettings
+from liftbridge.protocol.conditions import StatusCondition
 
 
 @pytest.mark.parametrize(
@@ -34,7 +35,7 @@ def test_advice_without_leader_names_who_has_the_messages(changes, advice):
 def test_used_up_inodes_are_not_a_lack_of_space(monkeypatch, files, text):
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_files=1000, f_favail=files))
     error = OSError(errno.ENOSPC, "No space left on device", "/data/streams/x")
-    problem = log_problem("the log cannot be opened", error, PartitionProblemCause.LOG_UNREADABLE)
-    assert problem.cause is PartitionProblemCause.DISK_FULL
+    problem = log_problem("the log cannot be opened", error, StatusCondition.LOG_UNREADABLE)
+    assert problem.cause is StatusCondition.DISK_FULL
     assert text in str(problem)
     assert ("space" in problem.advice) == bool(files)

@@ -12,13 +12,14 @@ from waiting import until_async
 
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.reserve import RESERVE_BYTES, RESERVE_FILE
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem
 from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.core.replication.nats_intake import IntakeState
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.conditions import StatusCondition
 
-NO_ACK = (PartitionProblemCause.NO_LEADER,)
+NO_ACK = (StatusCondition.NO_LEADER,)
 
 
 @pytest.mark.slow
@@ -46,7 +47,7 @@ async def test_fault_is_reported_until_it_ends(fault, tmp_path):
 async def check_reports(scene, fault):
     """All reports for operators show the problem."""
     told = await reports(scene)
-    assert fault.cause.value in told.pop("metrics").split(",")
+    assert fault.cause.label in told.pop("metrics").split(",")
     assert told.pop("state") == ("open" if fault.stores and fault.reads else "offline")
     for where, text in told.items():
         assert scene.says in text, where
@@ -120,7 +121,7 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
         with failing_disk(first):
             assert await first.publish(LARGE) == 1  # the server resends it to the next leader
             await until_async(lambda: leader_of([second]))
-            assert first.partition.worst_problem.cause is PartitionProblemCause.WRITE_FAILED
+            assert first.partition.worst_problem.cause is StatusCondition.WRITE_FAILED
             # Until it has heard that, and NATS that it has, the first one refuses a part of the messages.
             await until_async(lambda: first.partition.intake.state is not IntakeState.REFUSING)
             await first.services[ConnectionService].streams.flush()
@@ -140,7 +141,7 @@ async def test_outdated_log_is_replaced_as_soon_as_the_replica_has_left_the_isr(
         partition, log = follower.partition, follower.partition.log
         partition.replica_log.outdated = True
         partition.take_offline(
-            PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, "its log is an old copy", reads=False)
+            PartitionHealthProblem(StatusCondition.LOG_DAMAGED, "its log is an old copy", reads=False)
         )
         await until_async(
             lambda: partition.state is ReplicaState.FOLLOWING and len(partition.metadata.isr) == 2
@@ -170,7 +171,7 @@ async def test_server_started_on_a_full_disk_reads_and_deletes(tmp_path):
 
 async def test_replicas_lead_again_when_their_key_is_restored(tmp_path):
     """A replica without its key is unreadable, but has lost no messages."""
-    (fault,) = (each for each in FAULTS if each.cause is PartitionProblemCause.KEY_MISSING)
+    (fault,) = (each for each in FAULTS if each.cause is StatusCondition.KEY_MISSING)
     async with scene_of(fault, tmp_path) as scene:
         both = [scene, scene.another()]
         scene.others.append(both[1])
@@ -186,7 +187,7 @@ async def test_replicas_lead_again_when_their_key_is_restored(tmp_path):
         await restart(both, OTHER_KEY)
         for each in both:
             await until_async(lambda each=each: each.partition.worst_problem)
-            assert each.partition.worst_problem.cause is PartitionProblemCause.KEY_MISSING
+            assert each.partition.worst_problem.cause is StatusCondition.KEY_MISSING
 
         await restart(both, KEY)
         leader = await until_async(

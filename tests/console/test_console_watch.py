@@ -20,7 +20,6 @@ from liftbridge.console.overview import health_document, overview_document, serv
 from liftbridge.console.poller import INTERVAL, MAX_INTERVAL, SLOW_POLL_MARGIN, ClusterPoller
 from liftbridge.console.snapshot import ClusterSnapshot, summary_of
 from liftbridge.console.streams import row_document
-from liftbridge.protocol.names import SILENT_CAUSE
 
 NEVER = EventTimestamps(0, 0)
 
@@ -128,7 +127,7 @@ def test_rates_that_nobody_may_know_are_not_called_zero():
 
 
 def test_a_server_that_does_not_answer_is_not_shown_as_up():
-    problem = Problem(SILENT_CAUSE, "it does not report its state")
+    problem = Problem("silent", "it does not report its state")
     snapshot = seen("a", ("a", replace(server("b"), problems=(problem,))))
     assert [(each["id"], each["state"]) for each in servers_of(snapshot)] == [
         ("b", "silent"),

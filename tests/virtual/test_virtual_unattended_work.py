@@ -14,7 +14,7 @@ from virtual_cluster.steps import STREAM, wait_healthy, within
 
 from liftbridge.broker.cluster.live_servers import RESPONSE_TIMEOUT
 from liftbridge.broker.status.unattended import MAX_ENTRIES_PER_CAUSE, UNATTENDED
-from liftbridge.protocol.names import UNATTENDED_CAUSES
+from liftbridge.protocol.conditions import Scope, conditions_of
 
 CURSORS = {"cursors.stream.partitions": 1}
 # Enough for two observations of queues and groups.
@@ -23,7 +23,7 @@ OBSERVED = 25
 
 async def unattended(client):
     risks = (await client.cluster.status()).risks
-    return [(each.cause, len(each.partitions)) for each in risks if each.cause in UNATTENDED_CAUSES]
+    return [(each.cause, len(each.partitions)) for each in risks if each.cause in conditions_of(Scope.WORK)]
 
 
 async def status_text(cluster):

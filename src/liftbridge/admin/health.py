@@ -7,6 +7,8 @@ Invariants:
 - A state that an operator requested, such as a drained server, has no summary.
 - Neither has a stuck group or work that nobody does, because an application that fails or is not running
   must not hold up the maintenance of servers.
+- `protocol/conditions.py` has the severity of each cause. An unknown cause is a fault of a server, a warning
+  about a partition, and a note among the risks.
 - A status lists only some of the troubled partitions, so its counts decide wherever it has them.
 """
 
@@ -22,7 +24,7 @@ from liftbridge.admin.command_line import CommandLine, switch
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.formatting import listed, plain
 from liftbridge.admin.upgrade import describe_upgrade, describe_versions
-from liftbridge.protocol.names import NOT_JOINED_CAUSE, SILENT_CAUSE, UNATTENDED_CAUSES
+from liftbridge.protocol.conditions import Scope, Severity, StatusCondition, conditions_of
 from liftbridge.util.formatting import counted
 
 if TYPE_CHECKING:
@@ -32,34 +34,10 @@ if TYPE_CHECKING:
 
 _MAX_PARTITIONS_PER_LINE = 10
 
-# Problems that affect only some messages of an otherwise working partition, by cause.
-_MESSAGE_PROBLEMS = {
-    "log_damaged": "damaged messages",
-    "replicas_differ": "replicas that differ",
-    "ids_forgotten": "forgotten message ids",
-    "nats_refused": "subjects that NATS refuses",
-}
-# These depend on another cluster, so `--wait` (as in a rolling restart) ignores them.
-_MIRROR_PROBLEMS = {
-    "mirror_unreachable": "a source that cannot be read",
-    "mirror_refused": "no login at the source",
-    "mirror_source_gone": "a source that was deleted",
-    "mirror_diverged": "messages that the source has lost or deleted",
-    "mirror_stopped": "stopped copying the source",
-    "mirror_state_stale": "consumer state that is not copied",
-    "mirror_behind": "a lag behind the source that does not shrink",
-}
-# `--wait` ignores these problems, because waiting does not resolve them. They report past events, or are
-# caused by high load, a wrong clock, or a bug, whose fix takes a rolling restart.
-_UNAWAITABLE_CAUSES = (
-    "nats_gap",
-    "nats_slow_subscriber",
-    "write_ahead_lost",
-    "messages_truncated",
-    "ids_forgotten",
-    "clock_skew",
-    "task_failed",
-)
+_OF_SERVERS = conditions_of(Scope.SERVER)
+_OF_PARTITIONS = conditions_of(Scope.PARTITION)
+_OF_WORK = conditions_of(Scope.WORK)
+_OF_RISKS = conditions_of(Scope.PLACEMENT) | _OF_WORK
 
 
 @dataclass(frozen=True)
@@ -102,7 +80,7 @@ def findings_of(status: ClusterStatus) -> Iterator[HealthFinding]:
         yield _without_leader(status)
     yield from _failing_partitions(status.failing, reports)
     yield from _replicas_out_of_sync(status)
-    yield from _message_problems(reports)
+    yield from _flaws(reports)
     yield from _mirror_problems(reports)
     yield from _stuck_groups(status)
     yield from _notices(status)
@@ -119,7 +97,7 @@ def problems_of(status: ClusterStatus, *, past: bool = True) -> list[str]:
 
 def has_undone_work(status: ClusterStatus) -> bool:
     """Return whether the status names work that nobody does."""
-    return any(risk.cause in UNATTENDED_CAUSES for risk in status.risks)
+    return any(risk.cause in _OF_WORK for risk in status.risks)
 
 
 # -- servers -------------------------------------------------------------------------------------------
@@ -155,8 +133,9 @@ def _down_servers(status: ClusterStatus) -> Iterator[HealthFinding]:
 
 def _server_problems(status: ClusterStatus) -> Iterator[HealthFinding]:
     causes = {broker.id: {each.cause for each in broker.problems} for broker in status.brokers}
-    silent = [server for server, own in causes.items() if SILENT_CAUSE in own]
-    affected = [server for server, own in causes.items() if own - {SILENT_CAUSE, NOT_JOINED_CAUSE}]
+    silence, not_joined = StatusCondition.SILENT.label, StatusCondition.NOT_JOINED.label
+    silent = [server for server, own in causes.items() if silence in own]
+    affected = [server for server, own in causes.items() if own - {silence, not_joined}]
     by_text: dict[tuple[str, str], dict[str, Problem]] = defaultdict(dict)
     for broker in status.brokers:
         for problem in broker.problems:
@@ -164,12 +143,13 @@ def _server_problems(status: ClusterStatus) -> Iterator[HealthFinding]:
     for (cause, text), by_server in by_text.items():
         servers = list(by_server)
         problems = list(by_server.values())
-        if cause == SILENT_CAUSE:
+        if cause == silence:
             summary = f"{listed(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
-        elif cause == NOT_JOINED_CAUSE:
+        elif cause == not_joined:
             summary = plain(problems[0].reason)
         else:
             summary = f"{listed(affected)} {'reports' if len(affected) == 1 else 'report'} problems"
+        severity = _OF_SERVERS[cause].severity if cause in _OF_SERVERS else Severity.FAULT
         yield HealthFinding(
             f"server:{cause}:{text}",
             "warn" if all(map(_is_working, problems)) else "bad",
@@ -179,7 +159,7 @@ def _server_problems(status: ClusterStatus) -> Iterator[HealthFinding]:
             server=servers[0],
             summary=summary,
             lines=(f"{listed(servers)}: {plain(text)}.",),
-            pending=0 if cause in _UNAWAITABLE_CAUSES else len(servers),
+            pending=len(servers) if severity is Severity.FAULT else 0,
         )
 
 
@@ -207,7 +187,7 @@ def states_of(partition: PartitionStatus) -> Iterator[str]:
     """Yield a short phrase for each problem of a partition, the most severe first."""
     if not partition.leader:
         waits = f" until {' or '.join(partition.eligible)} is back" if partition.eligible else ""
-        yield "no leader until its logs are compared" if _election_waits(partition) else f"no leader{waits}"
+        yield StatusCondition.ELECTION_WAITS.text if _election_waits(partition) else f"no leader{waits}"
     elif len(partition.isr) < partition.min_isr:
         yield f"commits nothing, needs {partition.min_isr} in sync"
     elif _out_of_sync(partition):
@@ -216,8 +196,8 @@ def states_of(partition: PartitionStatus) -> Iterator[str]:
         yield "stores nothing"
     if any(not problem.reads for problem in partition.problems if problem.broker == partition.leader):
         yield "cannot be read"
-    causes = {problem.cause for problem in partition.problems if _is_working(problem)}
-    yield from (what for cause, what in _MESSAGE_PROBLEMS.items() if cause in causes)
+    flaws = (each for each in partition.problems if _is_working(each) and _is_flaw(partition, each))
+    yield from dict.fromkeys(_text_of(each.cause) for each in flaws)
     if partition.moving:
         ends = {"from": partition.removing, "to": partition.adding}
         yield "moving " + " ".join(f"{word} {','.join(ids)}" for word, ids in ends.items() if ids)
@@ -235,7 +215,7 @@ def _out_of_sync(partition: PartitionStatus) -> set[str]:
 
 def _election_waits(partition: PartitionStatus) -> list[Problem]:
     """Return why a partition has no leader although an eligible replica is running, if that is the case."""
-    return [problem for problem in partition.problems if problem.cause == "election_waits"]
+    return [each for each in partition.problems if each.cause == StatusCondition.ELECTION_WAITS.label]
 
 
 def _is_working(problem: Problem) -> bool:
@@ -244,6 +224,22 @@ def _is_working(problem: Problem) -> bool:
 
 def _is_failure(partition: PartitionStatus, problem: Problem) -> bool:
     return problem.broker == partition.leader and not _is_working(problem)
+
+
+def _is_of_mirror(problem: Problem) -> bool:
+    return problem.cause.startswith("mirror_")
+
+
+def _is_flaw(partition: PartitionStatus, problem: Problem) -> bool:
+    """Return whether a problem affects only some messages or a follower, and no other finding covers it."""
+    if _is_of_mirror(problem) or problem.cause == StatusCondition.TOO_FEW_IN_SYNC.label:
+        return False
+    is_of_server = problem.cause in _OF_SERVERS and not problem.stores
+    return problem.reads and not _is_failure(partition, problem) and not is_of_server
+
+
+def _text_of(cause: str) -> str:
+    return _OF_PARTITIONS[cause].text if cause in _OF_PARTITIONS else f"the problem {plain(cause)}"
 
 
 def _without_leader(status: ClusterStatus) -> HealthFinding:
@@ -314,34 +310,30 @@ def _replicas_out_of_sync(status: ClusterStatus) -> Iterator[HealthFinding]:
         )
 
 
-def _message_problems(reports: Sequence[_Report]) -> Iterator[HealthFinding]:
-    groups = _by_cause(
-        (each, problem) for each, problem in reports if problem.reads and not _is_failure(each, problem)
-    )
-    for cause, what in _MESSAGE_PROBLEMS.items():
-        if group := groups.get(cause):
-            # A follower that stores nothing counts as a replica out of sync instead.
-            count = len(_partition_keys(partition for partition, problem in group if problem.stores))
-            yield replace(
-                _merged(f"flaw:{cause}", "warn", group, "has", "have", what),
-                summary=_phrase(count, "has", "have", what),
-                pending=0 if cause in _UNAWAITABLE_CAUSES else count,
-            )
+def _flaws(reports: Sequence[_Report]) -> Iterator[HealthFinding]:
+    for cause, group in _by_cause(each for each in reports if _is_flaw(*each)).items():
+        # A follower that stores nothing counts as a replica out of sync instead.
+        count = len(_partition_keys(partition for partition, problem in group if problem.stores))
+        is_fault = cause in _OF_PARTITIONS and _OF_PARTITIONS[cause].severity is Severity.FAULT
+        words = "has", "have", _text_of(cause)
+        finding = _merged(f"flaw:{cause}", "warn", group, *words)
+        yield replace(finding, summary=_phrase(count, *words), pending=count if is_fault else 0)
 
 
 def _mirror_problems(reports: Sequence[_Report]) -> Iterator[HealthFinding]:
-    groups = _by_cause(each for each in reports if each[1].cause.startswith("mirror_"))
-    behind = sorted({plain(each.stream) for each, _ in groups.get("mirror_behind", ())})
-    stuck = {each.stream for cause in groups.keys() - {"mirror_behind"} for each, _ in groups[cause]}
+    groups = _by_cause(each for each in reports if _is_of_mirror(each[1]))
+    lag = StatusCondition.MIRROR_BEHIND.label
+    behind = sorted({plain(each.stream) for each, _ in groups.get(lag, ())})
+    stuck = {each.stream for cause in groups.keys() - {lag} for each, _ in groups[cause]}
     for cause, group in groups.items():
-        if cause != "mirror_behind":
+        if cause != lag:
             summary = f"{counted(len(stuck), 'mirror')} {'does' if len(stuck) == 1 else 'do'} not copy"
         elif len(behind) == 1:
             summary = f"mirror {behind[0]} stays behind its source"
         else:
             summary = f"{len(behind)} mirrors stay behind their sources"
-        what = _MIRROR_PROBLEMS.get(cause, "a problem with the source")
-        yield replace(_merged(f"flaw:{cause}", "warn", group, "has", "have", what), summary=summary)
+        finding = _merged(f"flaw:{cause}", "warn", group, "has", "have", _text_of(cause))
+        yield replace(finding, summary=summary)
 
 
 def _by_cause(reports: Iterable[_Report]) -> dict[str, list[_Report]]:
@@ -422,14 +414,14 @@ def _stuck_groups(status: ClusterStatus) -> Iterator[HealthFinding]:
 def _risks(status: ClusterStatus) -> Iterator[HealthFinding]:
     """Yield what would not survive the loss of a zone or machine, and the work that nobody does."""
     for risk in status.risks:
-        # The other risks follow from the number of replicas, zones or machines, which may be intended.
-        is_problem = risk.cause == "zone_shared"
+        severity = _OF_RISKS[risk.cause].severity if risk.cause in _OF_RISKS else Severity.NOTE
+        is_problem = severity is not Severity.NOTE
         names = [f"{stream}/{partition}" for stream, partition in risk.partitions[:_MAX_PARTITIONS_PER_LINE]]
         names += ["others"] if len(risk.partitions) > len(names) else []
         named = f" ({listed(names)})" if names else ""
         label = "At risk"
         key = f"risk:{risk.cause}"
-        if risk.cause in UNATTENDED_CAUSES:
+        if risk.cause in _OF_WORK:
             label, key = "Not done", f"unattended:{risk.cause}:{risk.reason}"
         yield HealthFinding(
             key,
@@ -439,6 +431,7 @@ def _risks(status: ClusterStatus) -> Iterator[HealthFinding]:
             partitions=risk.partitions,
             summary=risk.reason if is_problem else "",
             lines=(f"{label}: {plain(risk.reason)}{named}; {plain(risk.advice)}.",),
+            pending=int(severity is Severity.FAULT),
         )
 
 

@@ -25,30 +25,7 @@ from pathlib import Path
 
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log import LogDamagedError, LogIdentityMismatchError, LogMissingError, MissingKeyError
-
-
-class PartitionProblemCause(enum.Enum):
-    """The machine-readable cause of a partition's problem. The values are part of the public interface."""
-
-    NATS_DOWN = "nats_down"  # no connection to NATS
-    NATS_REFUSED = "nats_refused"  # NATS refuses the subscription
-    DISK_FULL = "disk_full"  # less free space than streams.disk.min.free, or the file system is full
-    KEY_MISSING = "key_missing"  # the log is encrypted with a master key that this server does not have
-    LOG_UNREADABLE = "log_unreadable"  # the log cannot be opened now
-    LOG_DAMAGED = "log_damaged"  # the log lacks messages that it once had
-    REPLICAS_DIFFER = "replicas_differ"  # replicas have different messages at some offsets
-    WRITE_FAILED = "write_failed"  # a write or an fdatasync failed
-    TOO_MANY_FILES = "too_many_files"  # the process may open no more files
-    TOO_FEW_IN_SYNC = "too_few_in_sync"  # fewer replicas than the minimum ISR are in sync
-    NO_LEADER = "no_leader"  # the partition has no leader
-    IDS_FORGOTTEN = "ids_forgotten"  # message ids were evicted, so a retried message may be stored twice
-    MIRROR_UNREACHABLE = "mirror_unreachable"  # the source of a mirror does not answer, or cannot be read
-    MIRROR_REFUSED = "mirror_refused"  # credentials for the source are missing or rejected
-    MIRROR_SOURCE_GONE = "mirror_source_gone"  # the stream was deleted in the source
-    MIRROR_DIVERGED = "mirror_diverged"  # the source has lost or deleted messages that the mirror has
-    MIRROR_STOPPED = "mirror_stopped"  # a promotion is unfinished, or the mirror cannot store messages
-    MIRROR_STATE_STALE = "mirror_state_stale"  # messages are copied, but consumer state or settings are not
-    MIRROR_BEHIND = "mirror_behind"  # messages are copied, but too slowly to catch up with the source
+from liftbridge.protocol.conditions import StatusCondition
 
 
 @dataclass(frozen=True)
@@ -57,18 +34,21 @@ class PartitionHealthProblem:
 
     Attributes:
         reason: a human-readable description.
-        advice: what an operator has to do. Empty if the server recovers by itself.
+        advice: what an operator has to do. The default is the remedy of the cause.
         stores: whether messages are stored nevertheless.
         reads: whether stored messages can be read nevertheless.
         since_ns: when it began, ns since the epoch.
     """
 
-    cause: PartitionProblemCause
+    cause: StatusCondition
     reason: str
     advice: str = ""
     stores: bool = False
     reads: bool = True
     since_ns: int = field(default_factory=time.time_ns)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "advice", self.advice or self.cause.remedy)
 
     def __str__(self) -> str:
         return f"{self.reason}; {self.advice}" if self.advice else self.reason
@@ -92,16 +72,10 @@ class PartitionProblemCategory(enum.Enum):
 
 
 _BY_ERRNO = {
-    errno.ENOSPC: PartitionProblemCause.DISK_FULL,
-    errno.EDQUOT: PartitionProblemCause.DISK_FULL,
-    errno.EMFILE: PartitionProblemCause.TOO_MANY_FILES,
-    errno.ENFILE: PartitionProblemCause.TOO_MANY_FILES,
-}
-
-# Other causes need no entry: their error text includes advice, or the server recovers by itself.
-_ADVICE = {
-    PartitionProblemCause.DISK_FULL: "free some space",
-    PartitionProblemCause.TOO_MANY_FILES: "raise the limit of open files (ulimit -n)",
+    errno.ENOSPC: StatusCondition.DISK_FULL,
+    errno.EDQUOT: StatusCondition.DISK_FULL,
+    errno.EMFILE: StatusCondition.TOO_MANY_FILES,
+    errno.ENFILE: StatusCondition.TOO_MANY_FILES,
 }
 
 
@@ -112,13 +86,13 @@ def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__
 
 
-def cause_of(error: BaseException, otherwise: PartitionProblemCause) -> PartitionProblemCause:
+def cause_of(error: BaseException, otherwise: StatusCondition) -> StatusCondition:
     """Classify a log error by its chain of causes. Returns `otherwise` if none is recognized."""
     for cause in _with_causes(error):
         if isinstance(cause, MissingKeyError):
-            return PartitionProblemCause.KEY_MISSING
+            return StatusCondition.KEY_MISSING
         if isinstance(cause, LogDamagedError | LogIdentityMismatchError | LogMissingError):
-            return PartitionProblemCause.LOG_DAMAGED
+            return StatusCondition.LOG_DAMAGED
         if isinstance(cause, OSError) and cause.errno in _BY_ERRNO:
             return _BY_ERRNO[cause.errno]
     return otherwise
@@ -137,17 +111,17 @@ def _lacks_inodes(error: BaseException) -> bool:
 
 
 def log_problem(
-    reason: str, error: BaseException, otherwise: PartitionProblemCause, *, reads: bool = False
+    reason: str, error: BaseException, otherwise: StatusCondition, *, reads: bool = False
 ) -> PartitionHealthProblem:
     """Return the problem for a log that raised `error`. `reads` is whether the log is still open."""
     cause = cause_of(error, otherwise)
-    advice = _ADVICE.get(cause, "")
-    if cause is PartitionProblemCause.DISK_FULL and _lacks_inodes(error):
+    advice = ""
+    if cause is StatusCondition.DISK_FULL and _lacks_inodes(error):
         reason += ". The file system has free space but no free inodes, so no file can be created"
         advice = "delete streams or other files, or use a file system with more inodes"
     # Running out of file descriptors makes reads fail too.
     return PartitionHealthProblem(
-        cause, reason, advice, reads=reads and cause is not PartitionProblemCause.TOO_MANY_FILES
+        cause, reason, advice, reads=reads and cause is not StatusCondition.TOO_MANY_FILES
     )
 
 
@@ -172,7 +146,7 @@ def leaderless_problem(stream: StreamRecord, metadata: PartitionRecord) -> Parti
             "once these servers are running, with restored data directories if you have any, accept what is "
             f"still lost with `liftbridge cluster elect {stream.name} --unclean`, and restore a backup"
         )
-    return PartitionHealthProblem(PartitionProblemCause.NO_LEADER, reason, advice, reads=False)
+    return PartitionHealthProblem(StatusCondition.NO_LEADER, reason, advice, reads=False)
 
 
 def metadata_problem(stream: StreamRecord, metadata: PartitionRecord) -> PartitionHealthProblem | None:
@@ -182,7 +156,7 @@ def metadata_problem(stream: StreamRecord, metadata: PartitionRecord) -> Partiti
     needed = metadata.required_isr(stream.guarantees)
     if len(metadata.isr) < needed:
         return PartitionHealthProblem(
-            PartitionProblemCause.TOO_FEW_IN_SYNC,
+            StatusCondition.TOO_FEW_IN_SYNC,
             f"{len(metadata.isr)} of {len(metadata.replicas)} replicas are in sync, but {needed} are needed "
             "to commit messages",
             stores=True,

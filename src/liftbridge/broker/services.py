@@ -20,6 +20,7 @@ import trio
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.net.sockets import ReadCycle
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.containment import FAILURES, contained
 from liftbridge.util.nurseries import background
 from liftbridge.util.prometheus import MetricFamilies
@@ -28,7 +29,6 @@ from liftbridge.util.prometheus import MetricFamilies
 WAIT_CHECK_INTERVAL = 1.0
 # One bug may affect thousands of partitions. The status lists the latest failures, and the log has all.
 MAX_LISTED_FAILURES = 10
-FAILURE_ADVICE = "the server keeps running; report this bug with the traceback from its log"
 
 logger = logging.getLogger("liftbridge")
 
@@ -42,16 +42,18 @@ class ServerProblem:
     """A problem of the whole server.
 
     Attributes:
-        cause: a machine-readable name.
         reason: a human-readable description.
-        advice: the remedy. Empty if the problem ends by itself.
+        advice: what an operator has to do. The default is the remedy of the cause.
         peer: the server that cannot be reached, if that is the problem.
     """
 
-    cause: str
+    cause: StatusCondition
     reason: str
     advice: str = ""
     peer: str = ""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "advice", self.advice or self.cause.remedy)
 
     def __str__(self) -> str:
         return f"{self.reason}; {self.advice}" if self.advice else self.reason
@@ -164,7 +166,7 @@ class ServiceRegistry:
             with contained("monitoring", type(service).__name__):
                 problems.extend(service.problems())
         failures = self.failures.current()[:MAX_LISTED_FAILURES]
-        return problems + [ServerProblem("task_failed", str(each), FAILURE_ADVICE) for each in failures]
+        return problems + [ServerProblem(StatusCondition.TASK_FAILED, str(each)) for each in failures]
 
     def _waiting(self) -> BaseServerService | None:
         """Return the first service that is waiting for something."""

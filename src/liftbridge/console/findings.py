@@ -8,12 +8,12 @@ from liftbridge.admin.health import HealthFinding, findings_of
 from liftbridge.client import Metadata
 from liftbridge.console.snapshot import ClusterSnapshot
 from liftbridge.console.wording import counted
-from liftbridge.protocol.names import JOBS_DYING_CAUSE, NO_WORKER_CAUSE
+from liftbridge.protocol.conditions import StatusCondition
 
 LEVELS = ("bad", "warn", "note")
 _MAX_NAMED_PARTITIONS = 20
 # The keys of the overview's own notes on queues (`queues.py`), and the causes in the status that they repeat.
-_REPEATED_CAUSES = {"no-workers": NO_WORKER_CAUSE, "dead-jobs": JOBS_DYING_CAUSE}
+_REPEATED_CAUSES = {"no-workers": StatusCondition.NO_WORKER, "dead-jobs": StatusCondition.JOBS_DYING}
 
 
 def shown_findings(snapshot: ClusterSnapshot) -> tuple[HealthFinding, ...]:
@@ -26,7 +26,7 @@ def shown_findings(snapshot: ClusterSnapshot) -> tuple[HealthFinding, ...]:
 def with_notes(findings: Iterable[HealthFinding], notes: Sequence[HealthFinding]) -> list[HealthFinding]:
     """Add notes on queues. They have numbers and links, and so replace the findings that they repeat."""
     keys = {note.key for note in notes}
-    repeated = tuple(f"unattended:{cause}:" for key, cause in _REPEATED_CAUSES.items() if key in keys)
+    repeated = tuple(f"unattended:{cause.label}:" for key, cause in _REPEATED_CAUSES.items() if key in keys)
     return [*(finding for finding in findings if not finding.key.startswith(repeated)), *notes]
 
 

@@ -13,7 +13,7 @@ from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import milliseconds
 from liftbridge.console.snapshot import ClusterSnapshot
 from liftbridge.console.streams import row_document
-from liftbridge.protocol.names import SILENT_CAUSE
+from liftbridge.protocol.conditions import StatusCondition
 
 _BUSIEST_STREAMS = 6
 
@@ -109,7 +109,8 @@ def servers_of(snapshot: ClusterSnapshot) -> list[dict[str, object]]:
 
 def _is_silent(broker: BrokerStatus) -> bool:
     """Return whether a server has stopped responding but has not been marked as down yet."""
-    return broker.state is BrokerState.ACTIVE and any(each.cause == SILENT_CAUSE for each in broker.problems)
+    causes = {each.cause for each in broker.problems}
+    return broker.state is BrokerState.ACTIVE and StatusCondition.SILENT.label in causes
 
 
 def _space_document(disk: DiskSpace) -> dict[str, object]:

@@ -27,8 +27,9 @@ from liftbridge.client import (
     StreamSettings,
 )
 from liftbridge.core.metadata.validation import RESERVED_NAMES
+from liftbridge.protocol.conditions import StatusCondition
 
-NO_LEADER = Problem("no_leader", "no server leads it", "start the servers that have its replicas")
+NO_LEADER = Problem(StatusCondition.NO_LEADER.label, "no server leads it", StatusCondition.NO_LEADER.remedy)
 UNKNOWN_CONTENTS = PartitionContents()
 
 

@@ -23,15 +23,6 @@ DELAYS_HEADER = "liftbridge-delays"
 STREAM_CREATED_HEADER = "liftbridge-stream-created"
 # The request header with the id of the server that the caller cannot reach.
 UNREACHABLE = "liftbridge-unreachable"
-# The cause of the problem that is reported for a server that does not respond.
-SILENT_CAUSE = "silent"
-# The cause of the problem that is reported for a bootstrap peer that has never joined the cluster.
-NOT_JOINED_CAUSE = "not_joined"
-# The causes of the risks in a status that describe work that nobody does.
-NO_WORKER_CAUSE = "no_worker"
-JOBS_DYING_CAUSE = "jobs_dying"
-NO_MEMBER_CAUSE = "no_member"
-UNATTENDED_CAUSES = (NO_WORKER_CAUSE, JOBS_DYING_CAUSE, NO_MEMBER_CAUSE)
 
 ACTIVITY_STREAM = "__activity"
 CURSORS_STREAM = "__cursors"

@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem
 from liftbridge.broker.partitions.retry_scheduler import (
     FIRST_DELAY,
     MAX_CONCURRENT_RETRIES,
@@ -13,6 +13,7 @@ from liftbridge.broker.partitions.retry_scheduler import (
     RESET_AFTER,
     ReplicaRetryScheduler,
 )
+from liftbridge.protocol.conditions import StatusCondition
 
 
 class Failing:
@@ -28,7 +29,7 @@ class Failing:
     async def fail(self):
         """Fail, and retry as the task of a replica does. Returns the delay of the first retry."""
         self.retried_failure, began, first = (
-            PartitionHealthProblem(PartitionProblemCause.DISK_FULL, "full"),
+            PartitionHealthProblem(StatusCondition.DISK_FULL, "full"),
             trio.current_time(),
             len(self.retries),
         )

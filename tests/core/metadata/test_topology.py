@@ -85,7 +85,7 @@ class Cluster:
 
     def risks(self, voters: str = "") -> dict[str, list[int]]:
         found = placement_risks(self.state.streams.values(), self.state.brokers.values(), voters.split())
-        return {each.cause: [number for _, number in each.partitions] for each in found}
+        return {each.cause.label: [number for _, number in each.partitions] for each in found}
 
 
 def pairs(replicas) -> tuple[int, int]:

@@ -16,6 +16,7 @@ from functools import cache
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from liftbridge.admin.deferred import lc
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.concurrency import visit_all
 
 if TYPE_CHECKING:
@@ -26,7 +27,8 @@ Contents: TypeAlias = "Mapping[tuple[str, int], PartitionContents]"
 
 @cache
 def _no_leader() -> Problem:
-    return lc.Problem("no_leader", "nobody leads it", "`liftbridge cluster status` shows the missing servers")
+    advice = "`liftbridge cluster status` shows the missing servers"
+    return lc.Problem(StatusCondition.NO_LEADER.label, "nobody leads it", advice)
 
 
 class MessageTotal(NamedTuple):

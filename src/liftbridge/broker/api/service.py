@@ -78,6 +78,7 @@ from liftbridge.net.nats.subscriber import NatsPermissionError
 from liftbridge.net.rpc.call import Guard
 from liftbridge.net.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -309,7 +310,7 @@ class ApiService(BaseServerService):
             entries += await of_groups(self._group_lags, self._cursors)
         return entries
 
-    def _queue_problems(self) -> dict[str, list[ServerProblem]]:
+    def _queue_problems(self) -> dict[StatusCondition, list[ServerProblem]]:
         return by_cause(self._partitions.replicas, () if self._queues is None else self._queues.loaded())
 
     def add_metrics(self, metrics: MetricFamilies) -> None:

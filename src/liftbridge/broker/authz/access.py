@@ -23,6 +23,7 @@ from liftbridge.broker.config import ConfigError, ServerConfig
 from liftbridge.broker.config.certificates import CertificateMonitor
 from liftbridge.broker.config.tls import peer_ssl_context, server_ssl_context
 from liftbridge.broker.services import BaseServerService, ServerProblem
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.token_file import NEVER, TokenFileError
 from liftbridge.util.containment import retrying
 from liftbridge.util.file_watch import FileChangeWatcher
@@ -33,6 +34,12 @@ logger = logging.getLogger("liftbridge")
 UseTls = Callable[[ssl.SSLContext], None]
 # Returns why other servers could not connect, given the contexts for incoming and outgoing connections.
 FindFault = Callable[[ssl.SSLContext, ssl.SSLContext], str]
+
+_REFUSED = {
+    "policy": StatusCondition.POLICY_REFUSED,
+    "tokens": StatusCondition.TOKENS_REFUSED,
+    "certificate": StatusCondition.CERTIFICATE_REFUSED,
+}
 
 
 class AccessControlService(BaseServerService):
@@ -139,9 +146,8 @@ class AccessControlService(BaseServerService):
         refused = {} if self.authorizer is None else dict(self.authorizer.refused)
         if self.certificates.refusal:
             refused["certificate"] = self.certificates.refusal
-        until_then = "the old one stays in force until the file is corrected"
         for what, reason in refused.items():
-            yield ServerProblem(f"{what}_refused", f"the new {what} cannot be used: {reason}", until_then)
+            yield ServerProblem(_REFUSED[what], f"the new {what} cannot be used: {reason}")
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         text = "When the first certificate of a file expires, seconds since 1970, by the key that names it."

@@ -35,7 +35,7 @@ from liftbridge.broker.services import ServerProblem
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.recovery import recoveries_of, replaces
 from liftbridge.core.metadata.validation import RESERVED_NAMES
-from liftbridge.protocol.names import NOT_JOINED_CAUSE
+from liftbridge.protocol.conditions import StatusCondition
 
 # How long a new server looks for a cluster that it can join before it reports that the only cluster it has
 # found uses a different secret.
@@ -149,7 +149,7 @@ def missing_peers(
         return  # a recovery erases the records of all other servers, so it is unknown which ones had joined
     for peer in sorted(set(peers).difference(registered)):
         yield ServerProblem(
-            NOT_JOINED_CAUSE,
+            StatusCondition.NOT_JOINED,
             f"{peer} of clustering.raft.bootstrap.peers has not joined the cluster",
             f"start {peer} or check its log. If it is not meant to join, remove it from that setting and "
             "restart each server that lists it",

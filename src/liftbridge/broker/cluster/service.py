@@ -25,6 +25,7 @@ from liftbridge.broker.peers import HandshakeError
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.health import HealthEvent
 from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -103,10 +104,11 @@ class ClusterService(BaseServerService):
     def problems(self) -> Iterable[ServerProblem]:
         for reason in self.nats_paths.broken.values():
             text = f"{reason}, so messages that programs publish there are lost"
-            yield ServerProblem("nats_path", text, "check the routes between the NATS servers")
+            yield ServerProblem(StatusCondition.NATS_PATH, text)
         mismatches = self.cluster.mismatches
         for broker, mismatch in mismatches.items():
-            yield ServerProblem("link_refused", f"there is no link to {broker}: {mismatch}", peer=broker)
+            text = f"there is no link to {broker}: {mismatch}"
+            yield ServerProblem(StatusCondition.LINK_REFUSED, text, peer=broker)
         for broker, failure in self.cluster.unreachable.items():
             if broker in mismatches:
                 continue
@@ -122,7 +124,7 @@ class ClusterService(BaseServerService):
                     f"check the network between this server and {broker}, which {relay} does reach; until "
                     f"then calls go through {relay}, but replication does not"
                 )
-            yield ServerProblem("unreachable", text, advice, peer=broker)
+            yield ServerProblem(StatusCondition.UNREACHABLE, text, advice, peer=broker)
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         if not self._is_open:

@@ -40,6 +40,7 @@ from liftbridge.net.nats.embedded import EmbeddedNats
 from liftbridge.net.nats.transport import NatsCredentials, without_secrets
 from liftbridge.net.poller import allow_spinning
 from liftbridge.net.rpc import HealthServicer, RpcServer
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.credentials import is_loopback
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
@@ -267,26 +268,27 @@ class ConnectionService(BaseServerService):
             if not connection.ready:
                 reason = connection.last_error or "connecting"
                 text = f"the {connection.purpose} connection to NATS is down: {reason}"
-                yield ServerProblem("nats_down", text)
+                yield ServerProblem(StatusCondition.NATS_DOWN, text)
             elif connection.silent:
                 text = (
                     f"the NATS server {connection.server_name} does not answer on the {connection.purpose} "
                     "connection, and there is no other one"
                 )
-                yield ServerProblem("nats_down", text, "restart it")
+                yield ServerProblem(StatusCondition.NATS_DOWN, text, "restart it")
 
     def problems(self) -> Iterable[ServerProblem]:
         # Refused subscriptions on the `streams` connection are reported by the affected partitions.
         for connection in (self.acks, self.publishes):
             for subject, reason in connection.subscriptions.missing.items():
                 text = f"NATS refuses the subscription to {subject!r}: {reason}"
-                yield ServerProblem("nats_refused", text, "let the NATS user of this server subscribe there")
+                advice = "let the NATS user of this server subscribe there"
+                yield ServerProblem(StatusCondition.NATS_REFUSED, text, advice)
         gaps = self.gaps.shown
         for gap in gaps[:MAX_LISTED_GAPS]:
-            yield ServerProblem("nats_gap", str(gap))
+            yield ServerProblem(StatusCondition.NATS_GAP, str(gap))
         if more := len(gaps[MAX_LISTED_GAPS:]):
             text = f"messages may be missing from at least {more} more partitions"
-            yield ServerProblem("nats_gap", text, "see the log of this server")
+            yield ServerProblem(StatusCondition.NATS_GAP, text, "see the log of this server")
 
     def notices(self) -> Iterable[str]:
         return transition_notices(self._config, self.rpc)

@@ -28,10 +28,11 @@ import trio
 
 from liftbridge.broker.datadir.reserve import fill, is_short
 from liftbridge.broker.datadir.space_trend import FreeSpaceHistory
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem
 from liftbridge.broker.periodic import next_check
 from liftbridge.native._wire import DiskSpaceMonitorBase
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.durable_files import sync_file
 from liftbridge.util.quantities import INT64_MAX
 
@@ -130,7 +131,7 @@ class DiskSpaceMonitor(DiskSpaceMonitorBase):
     def _judge(self) -> None:
         if not self.low and self.free < self.min_free:
             self.problem = PartitionHealthProblem(
-                PartitionProblemCause.DISK_FULL,
+                StatusCondition.DISK_FULL,
                 f"the disk of the server has {self.free} bytes free, less than the {self.min_free} of "
                 "streams.disk.min.free",
                 "free some space, shorten the retention, or lower that setting",

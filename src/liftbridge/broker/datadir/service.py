@@ -19,6 +19,7 @@ from liftbridge.broker.datadir.free_space import DiskSpaceMonitor, write_trial
 from liftbridge.broker.datadir.reserve import write_with_reserve
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.log import GroupCommitFlusher, SharedLogResources, WriteAheadLog
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -117,19 +118,17 @@ class StorageService(BaseServerService):
 
     def failures(self) -> Iterable[ServerProblem]:
         """Return the reason why the disk takes no messages, if there is one."""
-        if self.space.problem is not None:
-            yield ServerProblem("disk_full", self.space.problem.reason, self.space.problem.advice)
+        if (full := self.space.problem) is not None:
+            yield ServerProblem(full.cause, full.reason, full.advice)
         elif self._write_error:
-            yield ServerProblem("disk_failed", self._write_error, "check the disk")
+            yield ServerProblem(StatusCondition.DISK_FAILED, self._write_error)
 
     def problems(self) -> Iterable[ServerProblem]:
         # No manifest promises the last second of messages, so no partition can report their loss.
         if trio.current_time() < self._loss_shown_until:
             yield ServerProblem(
-                "write_ahead_lost",
+                StatusCondition.WRITE_AHEAD_LOST,
                 f"the write-ahead log could not be replayed completely, because {self.write_ahead.damage}",
-                "after a power failure or in a snapshot, partitions without another replica may lack their "
-                "last acked messages, so publish those again, and check the disk",
             )
 
     def add_metrics(self, metrics: MetricFamilies) -> None:

@@ -57,6 +57,7 @@ from liftbridge.core.raft import (
 )
 from liftbridge.log.manifest import NO_JOURNAL_END, JournalEnd
 from liftbridge.net.poller import run_in_thread
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.sync_progress import SyncProgress
 
@@ -76,10 +77,7 @@ MAX_WAITING = 4096
 # The time between two attempts to reopen a failed journal.
 FIRST_REOPEN_DELAY = 0.5
 MAX_REOPEN_DELAY = 5.0
-FAILURE_ADVICE = (
-    "repair the disk or free space on it, and the server recovers by itself; if the journal is damaged, "
-    "restart the server"
-)
+FAILURE_ADVICE = StatusCondition.METADATA_FAILED.remedy
 
 
 class NotRaftLeaderError(Exception):

@@ -29,7 +29,7 @@ from google.protobuf.message import DecodeError
 
 from liftbridge._log import CopiedMessages
 from liftbridge.broker.mirrors.creation import MirrorCreator
-from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError
+from liftbridge.broker.mirrors.errors import MirrorError
 from liftbridge.broker.mirrors.history import LogDivergenceCheck, SourceDivergedError, start_of
 from liftbridge.broker.mirrors.polling import MetadataPoller
 from liftbridge.broker.mirrors.sources import (
@@ -41,7 +41,6 @@ from liftbridge.broker.mirrors.sources import (
     end_of,
 )
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter, report
-from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.appended_copies import copies_of
 from liftbridge.client.errors import DeadlineExceededError, RpcError, UnavailableError
 from liftbridge.client.lowlevel import GrpcClientCall, GrpcClientConnection
@@ -49,6 +48,7 @@ from liftbridge.core.metadata.model import MirrorDivergenceResult
 from liftbridge.core.offset_ranges import OffsetRanges, joined, overlap
 from liftbridge.log import LogError
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.coverage import LATEST, Cause, Inventory
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reader_state import STATE_HEADER, ReaderState
@@ -136,9 +136,7 @@ class MirrorMessageCopier:
                     await self._fail(error)
                 except (OSError, LogError, MetadataError, DecodeError) as error:
                     await self._fail(
-                        MirrorError(
-                            PartitionProblemCause.MIRROR_STOPPED, f"the mirror cannot continue: {error}"
-                        )
+                        MirrorError(StatusCondition.MIRROR_STOPPED, f"the mirror cannot continue: {error}")
                     )
 
     async def _fail(self, error: MirrorError) -> None:
@@ -164,13 +162,13 @@ class MirrorMessageCopier:
                 f"source {source.source.name} has lost messages: it continues at offset {end_of(there)}, and "
                 f"the mirror at {target.next_offset}"
             )
-            self._record_failure(MirrorError(PartitionProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE))
+            self._record_failure(MirrorError(StatusCondition.MIRROR_DIVERGED, reason))
             return
         try:
             await self._creation.grow(target.partition.stream, len(metadata.stream.partitions))
         except MetadataError as error:
             reason = f"the new partitions of the source cannot be added to the mirror: {error.text}"
-            self._record_failure(MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason))
+            self._record_failure(MirrorError(StatusCondition.MIRROR_STOPPED, reason))
             return
         target.mirror()
         self._failing_since = None
@@ -388,7 +386,7 @@ class MirrorMessageCopier:
             return
         if messages.has_appends:
             raise MirrorError(
-                PartitionProblemCause.MIRROR_STOPPED,
+                StatusCondition.MIRROR_STOPPED,
                 "the source has become keyed, and the mirror has not adopted that setting yet",
                 "the mirror continues by itself once it has copied the settings",
             )

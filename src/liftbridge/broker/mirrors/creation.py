@@ -23,7 +23,6 @@ from liftbridge.broker.cursors.store import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.mirrors.errors import MirrorError, source_error
 from liftbridge.broker.mirrors.sources import OPTIONS, MirrorSourceRegistry, MirrorSourceStreamClient
-from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.stream_info.settings import requested_settings
 from liftbridge.client import Client
@@ -47,6 +46,7 @@ from liftbridge.core.metadata.validation import (
     shown,
 )
 from liftbridge.proto import backup_pb2, cluster_pb2
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
@@ -113,9 +113,9 @@ class MirrorCreator:
             exported = await self._export(source, original)
         except MirrorError as error:
             problem = error.problem
-            if problem.cause is PartitionProblemCause.MIRROR_SOURCE_GONE:
+            if problem.cause is StatusCondition.MIRROR_SOURCE_GONE:
                 raise MetadataError(Reason.NOT_FOUND, problem.reason) from error
-            text = str(problem) if problem.cause is PartitionProblemCause.MIRROR_REFUSED else problem.reason
+            text = str(problem) if problem.cause is StatusCondition.MIRROR_REFUSED else problem.reason
             raise MetadataError(Reason.FAILED_PRECONDITION, f"no mirror was created: {text}") from error
         await self._controller.refresh()
         description = exported.description
@@ -152,7 +152,7 @@ class MirrorCreator:
                 raise source_error(source.name, name, error) from error
             except DecodeError as error:
                 reason = f"source {source.name} does not answer like a Liftbridge server"
-                raise MirrorError(PartitionProblemCause.MIRROR_UNREACHABLE, reason) from error
+                raise MirrorError(StatusCondition.MIRROR_UNREACHABLE, reason) from error
 
     def carried(self, description: backup_pb2.Stream, overrides: StreamSettings) -> StreamSettings:
         """Return the explicit settings that a mirror needs in this cluster to behave like its source."""
@@ -266,7 +266,7 @@ class MirrorCreator:
                         f"the dead letters of the source cannot be copied, because there is a stream {name!r}"
                     )
                     raise MirrorError(
-                        PartitionProblemCause.MIRROR_REFUSED, reason, "copy it to another name, and delete it"
+                        StatusCondition.MIRROR_REFUSED, reason, "copy it to another name, and delete it"
                     )
                 _logger.info("the source has replaced stream %s, so its mirror is replaced too", original)
                 await self._controller.catalog.delete_stream(name)
@@ -283,7 +283,7 @@ class MirrorCreator:
             return await self._create(definition)
         except MetadataError as error:
             reason = f"the mirror of the dead letters, {name}, cannot be created: {error.text}"
-            raise MirrorError(PartitionProblemCause.MIRROR_STATE_STALE, reason) from error
+            raise MirrorError(StatusCondition.MIRROR_STATE_STALE, reason) from error
 
     async def grow(self, mirror: StreamRecord, count: int) -> None:
         """Give a mirror `count` partitions, if it has fewer."""

@@ -10,7 +10,6 @@ from functools import partial
 from typing import TypeAlias
 
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.ready_request import about_partitions
 from liftbridge.broker.partitions.replica.partition import ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
@@ -19,6 +18,7 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.conditions import StatusCondition
 
 ENDS = PeerRequest("mirrors.ends", internal_pb2.AwaitPartitions, internal_pb2.MirrorEnds)
 REQUEST_TIMEOUT = 2.0
@@ -70,6 +70,6 @@ class MirrorEndOffsetFetcher:
                     source_end=progress.source_end,
                     complete_ns=progress.complete_ns,
                     state_ns=progress.state_ns,
-                    refused=problem is not None and problem.cause is PartitionProblemCause.MIRROR_REFUSED,
+                    refused=problem is not None and problem.cause is StatusCondition.MIRROR_REFUSED,
                 )
         return answer

@@ -9,7 +9,7 @@ Tests: tests/system/server/test_server_mirrors.py.
 from __future__ import annotations
 
 from liftbridge.broker.config.mirror_sources import KEY
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem
 from liftbridge.client.errors import (
     LiftbridgeError,
     NotFoundError,
@@ -20,14 +20,13 @@ from liftbridge.client.errors import (
     TokenRefusedError,
     UnauthenticatedError,
 )
-
-RECREATE_ADVICE = "promote the mirror to keep its messages, or delete it and create it again"
+from liftbridge.protocol.conditions import StatusCondition
 
 
 class MirrorError(Exception):
     """A failure that keeps a mirror from copying, with the `problem` to report for it."""
 
-    def __init__(self, cause: PartitionProblemCause, reason: str, advice: str = "") -> None:
+    def __init__(self, cause: StatusCondition, reason: str, advice: str = "") -> None:
         self.problem = PartitionHealthProblem(cause, reason, advice, stores=True)
         super().__init__(str(self.problem))
 
@@ -36,24 +35,18 @@ def source_error(source: str, stream: str, error: LiftbridgeError) -> MirrorErro
     """Convert the error of a call to a source into a MirrorError with advice."""
     text = (error.message or error.code.name) if isinstance(error, RpcError) else str(error)
     if isinstance(error, NotFoundError):
-        return MirrorError(
-            PartitionProblemCause.MIRROR_SOURCE_GONE,
-            f"source {source} has no stream {stream!r}",
-            RECREATE_ADVICE,
-        )
+        return MirrorError(StatusCondition.MIRROR_SOURCE_GONE, f"source {source} has no stream {stream!r}")
     if isinstance(error, PermissionDeniedError):
         advice = "allow its login FetchMetadata, Subscribe and ExportStream there"
         return MirrorError(
-            PartitionProblemCause.MIRROR_REFUSED, f"source {source} refuses this server: {text}", advice
+            StatusCondition.MIRROR_REFUSED, f"source {source} refuses this server: {text}", advice
         )
     if isinstance(error, (TlsError, UnauthenticatedError, TokenRefusedError)):
         advice = f"check its certificates and its token in {KEY}"
         return MirrorError(
-            PartitionProblemCause.MIRROR_REFUSED, f"the login at source {source} fails: {text}", advice
+            StatusCondition.MIRROR_REFUSED, f"the login at source {source} fails: {text}", advice
         )
     advice = "check the source and the connection to it; the mirror continues by itself"
     if isinstance(error, RpcError) and error.code is StatusCode.DATA_LOSS:
         advice = "repair the log in the source; the mirror continues by itself"
-    return MirrorError(
-        PartitionProblemCause.MIRROR_UNREACHABLE, f"source {source} cannot be read: {text}", advice
-    )
+    return MirrorError(StatusCondition.MIRROR_UNREACHABLE, f"source {source} cannot be read: {text}", advice)

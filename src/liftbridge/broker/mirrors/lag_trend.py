@@ -15,7 +15,8 @@ from collections import deque
 from dataclasses import dataclass
 
 from liftbridge.broker.mirrors.errors import MirrorError
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem
+from liftbridge.protocol.conditions import StatusCondition
 
 # A partition is behind if it lacks messages that its source had this long ago.
 BEHIND_SECONDS = 5.0
@@ -109,7 +110,7 @@ class LagTrend:
             f"mirror {self._name} stays behind source {self._source}, because {cause}: it copies "
             f"{copied:.0f} a second while the source gets {added:.0f}"
         )
-        return MirrorError(PartitionProblemCause.MIRROR_BEHIND, reason, advice).problem
+        return MirrorError(StatusCondition.MIRROR_BEHIND, reason, advice).problem
 
 
 def _gains(first: LagSample, last: LagSample) -> bool:

@@ -27,19 +27,19 @@ from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.mirrors.copier import PROBLEM_DELAY, MirrorMessageCopier
 from liftbridge.broker.mirrors.creation import MirrorCreator
 from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher
-from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError
+from liftbridge.broker.mirrors.errors import MirrorError
 from liftbridge.broker.mirrors.lag_monitor import MirrorLagMonitor
 from liftbridge.broker.mirrors.promotion import MirrorPromoter
 from liftbridge.broker.mirrors.sources import MirrorSourceRegistry
 from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, StateCopierDependencies
 from liftbridge.broker.mirrors.target import MirrorWriter, WriterTotals, report
-from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.stream_state.kinds import ConsumerStateStoreSet
 from liftbridge.util.containment import retrying, run_contained
 from liftbridge.util.prometheus import MetricFamilies
@@ -142,19 +142,13 @@ class MirrorService(BaseServerService):
             if partition is not None and (mirror := partition.stream.mirror) is not None:
                 if divergence := mirror.check_of(key[1]).divergence:
                     reason = f"the mirror has stopped, because source {mirror.source} {divergence}"
-                    report(
-                        partition,
-                        MirrorError(PartitionProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE).problem,
-                    )
+                    report(partition, MirrorError(StatusCondition.MIRROR_DIVERGED, reason).problem)
                 elif not mirror.stopped:
                     await self._copy(key, partition)
                 elif trio.current_time() >= stopped_since + PROBLEM_DELAY:
                     advice = f"run `liftbridge mirror promote {partition.stream.name}` again"
                     reason = "the mirror has stopped for a promotion, which has not ended"
-                    report(
-                        partition,
-                        MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason, advice).problem,
-                    )
+                    report(partition, MirrorError(StatusCondition.MIRROR_STOPPED, reason, advice).problem)
                 else:
                     stopped_since = min(stopped_since, trio.current_time())
             await trio.sleep(PARTITION_POLL_INTERVAL)
@@ -180,7 +174,7 @@ class MirrorService(BaseServerService):
         except Exception:
             if self._leading(key) is partition:
                 reason = "the mirror has failed, and is restarted; see the log of its leader"
-                report(partition, MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason).problem)
+                report(partition, MirrorError(StatusCondition.MIRROR_STOPPED, reason).problem)
             raise
         finally:
             self._writers.remove(target)
@@ -190,7 +184,7 @@ class MirrorService(BaseServerService):
 
     def problems(self) -> Iterable[ServerProblem]:
         if self._sources.failure:
-            yield ServerProblem("mirror_sources", self._sources.failure, "correct the file")
+            yield ServerProblem(StatusCondition.MIRROR_SOURCES, self._sources.failure)
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         text = (

@@ -30,8 +30,7 @@ import trio
 from liftbridge.broker.config.mirror_sources import KEY, MirrorSource, read_sources
 from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.forwarding import LEADER_OF
-from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError, source_error
-from liftbridge.broker.partition_health import PartitionProblemCause
+from liftbridge.broker.mirrors.errors import MirrorError, source_error
 from liftbridge.client import Client, tls_context
 from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError, UnsupportedError
 from liftbridge.client.lowlevel import (
@@ -47,6 +46,7 @@ from liftbridge.core.metadata.model import MirrorRecord
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
 from liftbridge.proto.backup_pb2 import State
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.names import GAPS_HEADER
 from liftbridge.protocol.reasons import Reason
@@ -123,7 +123,7 @@ class MirrorSourceRegistry:
         if listed:
             names = " and ".join(each.name for each in listed)
             raise MirrorError(
-                PartitionProblemCause.MIRROR_REFUSED,
+                StatusCondition.MIRROR_REFUSED,
                 f"the sources {names} have this address",
                 "name one of them instead of the address",
             )
@@ -134,7 +134,7 @@ class MirrorSourceRegistry:
             advice = f"write {entry} to a file, and set {KEY} to its path on every server"
         reason = f"this server has no source {shown(name_or_address)}"
         raise MirrorError(
-            PartitionProblemCause.MIRROR_REFUSED,
+            StatusCondition.MIRROR_REFUSED,
             f"{reason} ({self.failure})" if self.failure else reason,
             advice,
         )
@@ -205,9 +205,7 @@ def _login(source: MirrorSource) -> tuple[SSLContext | None, AuthTokenProvider |
     except (OSError, ValueError) as error:
         why = error.strerror if isinstance(error, OSError) and error.strerror else error
         reason = f"{key} of source {source.name} cannot be used: {why}"
-        raise MirrorError(
-            PartitionProblemCause.MIRROR_REFUSED, reason, f"check its entry in {KEY}"
-        ) from error
+        raise MirrorError(StatusCondition.MIRROR_REFUSED, reason, f"check its entry in {KEY}") from error
 
 
 @dataclass(frozen=True)
@@ -357,7 +355,7 @@ class MirrorSourceStreamClient:
             reason = (
                 f"stream {self.name!r} of source {self.source.name} was deleted, and a new one has its name"
             )
-            raise MirrorError(PartitionProblemCause.MIRROR_SOURCE_GONE, reason, RECREATE_ADVICE)
+            raise MirrorError(StatusCondition.MIRROR_SOURCE_GONE, reason)
 
     async def ends(self) -> dict[int, int]:
         """Return the end offset of each partition. Raises RpcError and MirrorError.

@@ -35,11 +35,7 @@ from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher, Partit
 from liftbridge.broker.mirrors.errors import MirrorError
 from liftbridge.broker.mirrors.sources import MirrorSourceRegistry, MirrorSourceStreamClient
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter
-from liftbridge.broker.partition_health import (
-    PartitionHealthProblem,
-    PartitionProblemCategory,
-    PartitionProblemCause,
-)
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
 from liftbridge.core.metadata.erasures import MAX_AT_ONCE
 from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
 from liftbridge.core.metadata.mirrors import edit_for
@@ -47,6 +43,7 @@ from liftbridge.core.metadata.model import OWN_SUBJECTS, MirrorSyncState, Stream
 from liftbridge.core.metadata.validation import CURSORS_STREAM, check_more_subjects
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.backup_pb2 import State
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.stream_state import state
@@ -147,10 +144,10 @@ class MirrorStateCopier:
         self.failure = error
         now = trio.current_time()
         self._failing_since = min(self._failing_since, now)
-        if error.problem.cause is PartitionProblemCause.MIRROR_REFUSED:
+        if error.problem.cause is StatusCondition.MIRROR_REFUSED:
             self.failure = error = _permanent(error.problem.reason, error.problem.advice)
         # An unreachable or deleted source is reported by the message copier, so do not report it twice.
-        is_own = error.problem.cause is PartitionProblemCause.MIRROR_STATE_STALE
+        is_own = error.problem.cause is StatusCondition.MIRROR_STATE_STALE
         self._report(error.problem if is_own and now >= self._failing_since + PROBLEM_DELAY else None)
         if (followed := self._target.mirror().followed) is not None:
             self._store_at = now
@@ -370,7 +367,7 @@ class MirrorStateCopier:
         if settings_in_effect(exported.description).encryption and is_plain and not is_chosen:
             reason = f"the source is encrypted, and mirror {stream.name} is stored as plain text"
             advice = "delete the mirror and create it again, with --no-encryption if that is wanted"
-            raise PermanentMirrorError(PartitionProblemCause.MIRROR_STATE_STALE, reason, advice)
+            raise PermanentMirrorError(StatusCondition.MIRROR_STATE_STALE, reason, advice)
 
 
 async def _own_state(stores: ConsumerStateStoreSet, stream: StreamRecord) -> dict[ItemKey, State]:
@@ -388,13 +385,13 @@ async def _own_state(stores: ConsumerStateStoreSet, stream: StreamRecord) -> dic
 
 def _stale(reason: str, advice: str = "") -> MirrorError:
     return MirrorError(
-        PartitionProblemCause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice
+        StatusCondition.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice
     )
 
 
 def _permanent(reason: str, advice: str) -> PermanentMirrorError:
     return PermanentMirrorError(
-        PartitionProblemCause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice
+        StatusCondition.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice
     )
 
 

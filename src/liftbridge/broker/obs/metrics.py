@@ -13,6 +13,7 @@ import resource
 import sys
 import threading
 import time
+from collections import Counter
 from pathlib import Path
 
 import trio
@@ -39,6 +40,10 @@ def collect(services: ServiceRegistry, loop: stalls.LoopStallMonitor) -> list[Me
     for service in services:
         with contained("monitoring", type(service).__name__):
             service.add_metrics(found)
+    problems = found.gauge("server_problems", "Current problems of this server, by cause.")
+    with contained("monitoring"):
+        for cause, count in Counter(each.cause for each in services.problems()).items():
+            problems.add(count, cause=cause.label)
     text = "Tasks that have failed with an unexpected exception in the last minute."
     found.gauge("tasks_failing", text, len(services.failures.current()))
     totals = found.counter("task_failures_total", "Unexpected exceptions that were contained, by task.")

@@ -30,7 +30,7 @@ from math import inf
 import trio
 
 from liftbridge.broker.config import ServerConfig
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
+from liftbridge.broker.partition_health import PartitionHealthProblem, log_problem
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds_until_idle
 from liftbridge.broker.partitions.leadership.standby_recovery import StandbyRestorer
 from liftbridge.broker.partitions.leadership.takeover import Takeover
@@ -50,6 +50,7 @@ from liftbridge.core.replication.verdict import Duty
 from liftbridge.log import MasterKeyring, discard_log
 from liftbridge.log.encryption_keys import MasterKeyError
 from liftbridge.log.manifest import ManifestEntry
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.containment import contained
 
 # How long a leader that closes waits for messages that NATS has already sent to it.
@@ -146,8 +147,8 @@ class ReplicaLifecycle:
         except Exception as error:  # one bad log must not affect other partitions
             replica_log.report_if_unexpected("replica", error)
             offline = partition.offline_role
-            same_disk = offline is not None and offline.problem.cause is PartitionProblemCause.WRITE_FAILED
-            cause = PartitionProblemCause.WRITE_FAILED if same_disk else PartitionProblemCause.LOG_UNREADABLE
+            same_disk = offline is not None and offline.problem.cause is StatusCondition.WRITE_FAILED
+            cause = StatusCondition.WRITE_FAILED if same_disk else StatusCondition.LOG_UNREADABLE
             partition.take_offline(log_problem(f"the log cannot be opened: {error}", error, cause))
             return False
         partition.was_opened = True
@@ -161,7 +162,7 @@ class ReplicaLifecycle:
         if partition.is_named_leader and replica_log.verdict.duty is Duty.STEP_DOWN:
             reason = "the end of its log is damaged, so its leader epoch has to end"
             partition.take_offline(
-                PartitionHealthProblem(PartitionProblemCause.LOG_UNREADABLE, reason, reads=False)
+                PartitionHealthProblem(StatusCondition.LOG_UNREADABLE, reason, reads=False)
             )
             return False
         self._repairer.on_opened(partition, replica_log.log.damage)
@@ -269,7 +270,7 @@ class ReplicaLifecycle:
         offline = partition.offline_role
         assert offline is not None, f"{partition} is opened again without a failure"
         failure = offline.problem
-        if failure.cause is PartitionProblemCause.KEY_MISSING:
+        if failure.cause is StatusCondition.KEY_MISSING:
             await self._read_keys()
         self._repairer.discard(partition)
         await replica_log.discard_log(partial(self._wait_idle, partition))
@@ -357,7 +358,7 @@ class ReplicaLifecycle:
             partition.replica_log.report_if_unexpected("replica", error)
             if partition.leader_role is not None:
                 reason = f"the log could not be closed: {error}"
-                partition.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))
+                partition.take_offline(log_problem(reason, error, StatusCondition.WRITE_FAILED))
             elif partition.offline_role is None:  # an offline replica has already logged its failure
                 logger.warning("%s: the log could not be closed: %s", partition, error)
         with contained("replica", partition):

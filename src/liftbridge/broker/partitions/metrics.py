@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from operator import attrgetter
 
 from liftbridge._log import LATENCY_BOUNDS
-from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.catch_up import CatchUpProgress
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.replicas import ReplicaManager
+from liftbridge.protocol.conditions import Scope, StatusCondition, conditions_of
 from liftbridge.util.prometheus import Kind, MetricFamilies
 
 # The per-partition metrics: name, type, help text, and the attribute of `PartitionReplica` that has the
@@ -59,8 +59,9 @@ class ReplicaMetrics:
         causes = Counter(
             problem.cause for partition in partitions if (problem := partition.worst_problem) is not None
         )
-        for cause in PartitionProblemCause:
-            problems.add(causes[cause], cause=cause.value)
+        for label, cause in conditions_of(Scope.PARTITION).items():
+            if cause is not StatusCondition.ELECTION_WAITS:  # only the controller tells it from `no_leader`
+                problems.add(causes[cause], cause=label)
         text = "Time from the receipt of messages until their last ack, seconds."
         acks = metrics.add("histogram", "ack_seconds", text)
         latency = self._replicas.ack_latency

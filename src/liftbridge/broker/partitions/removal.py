@@ -38,9 +38,9 @@ from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, Stream
 from liftbridge.core.replication.verdict import may_delete, witnesses
 from liftbridge.log import Log
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.backoff import ExponentialBackoff
 
-COPY_KEPT = "copy_kept"
 FIRST_RETRY_DELAY = 0.1
 MAX_RETRY_DELAY = 30.0
 # Most copies are gone within this many seconds, and are not worth a line in the status.
@@ -221,9 +221,9 @@ class ReplicaRemover:
         more = f" and {len(waiting) - 1} more" if len(waiting) > 1 else ""
         reason = f"it keeps its former replica of {copy}{more} until the remaining ones are verified"
         if not (cause := self._why_kept(copy)):
-            return ServerProblem(COPY_KEPT, f"{reason}: they are reading their logs")
+            return ServerProblem(StatusCondition.COPY_KEPT, f"{reason}: they are reading their logs")
         return ServerProblem(
-            COPY_KEPT,
+            StatusCondition.COPY_KEPT,
             f"{reason}: {cause}",
             f"if that lasts although all servers run and are upgraded, save the messages with "
             f"`liftbridge log restore {copy.directory} STREAM`, and delete that directory",

@@ -17,14 +17,14 @@ from math import inf
 
 import trio
 
-from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
+from liftbridge.protocol.conditions import StatusCondition
 
 FIRST_DELAY = 0.25
 MAX_DELAY = 5.0
 # The maximum delay for failures that only an operator can fix.
 MAX_OPERATOR_DELAY = 30.0
-NEEDS_OPERATOR = (PartitionProblemCause.KEY_MISSING, PartitionProblemCause.LOG_DAMAGED)
+NEEDS_OPERATOR = (StatusCondition.KEY_MISSING, StatusCondition.LOG_DAMAGED)
 # The maximum delay grows by this many seconds for each failed replica, which limits the retries per second.
 DELAY_PER_REPLICA = 0.01
 # After this long without a retry, a replica's backoff is reset.
@@ -40,12 +40,12 @@ class ReplicaRetryScheduler:
 
     def __init__(self) -> None:
         self._last_retry: dict[PartitionReplica, tuple[float, float]] = {}  # (delay, time of the retry)
-        self._waiting: dict[trio.CancelScope, PartitionProblemCause] = {}
+        self._waiting: dict[trio.CancelScope, StatusCondition] = {}
         self._limit = trio.Semaphore(MAX_CONCURRENT_RETRIES)
-        self._retried_others_at: dict[PartitionProblemCause, float] = {}
+        self._retried_others_at: dict[StatusCondition, float] = {}
 
     @contextmanager
-    def delay(self, partition: PartitionReplica, cause: PartitionProblemCause) -> Iterator[None]:
+    def delay(self, partition: PartitionReplica, cause: StatusCondition) -> Iterator[None]:
         """Run the body of the `with` statement until the replica's backoff expires, and then cancel it."""
         failed = len(self._waiting) + self._limit.statistics().tasks_waiting
         longest = (MAX_OPERATOR_DELAY if cause in NEEDS_OPERATOR else MAX_DELAY) + DELAY_PER_REPLICA * failed
@@ -76,7 +76,7 @@ class ReplicaRetryScheduler:
         """Forget a replica that is closed."""
         self._last_retry.pop(partition, None)
 
-    def _retry_others(self, cause: PartitionProblemCause) -> None:
+    def _retry_others(self, cause: StatusCondition) -> None:
         """Retry all other replicas with the same cause of failure now, since it has probably
         cleared for them too."""
         now = trio.current_time()

@@ -49,6 +49,7 @@ from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.broker.time_slices import BurstLogger
 from liftbridge.net.nats.backlog import Traffic
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
@@ -169,7 +170,7 @@ class PartitionService(BaseServerService):
 
     def problems(self) -> Iterable[ServerProblem]:
         if self._progress.reason and self._progress.replicas:
-            yield ServerProblem("filling", str(self._progress))
+            yield ServerProblem(StatusCondition.FILLING, str(self._progress))
         pacers = (self.publisher.connection.pacer, self._acks.pacer)
         yield from held_back_problems([backlog for pacer in pacers for backlog in pacer.held_back()])
 

@@ -46,6 +46,7 @@ from liftbridge.core.queues.transfer import is_copy
 from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
@@ -333,7 +334,7 @@ class QueueManager:
             else:
                 yield queue
 
-    def unattended(self) -> Iterator[tuple[str, QueueKey]]:
+    def unattended(self) -> Iterator[tuple[StatusCondition, QueueKey]]:
         """Yield a cause for each partition in which a queue has no worker, or its jobs keep dying."""
         for key, observer in self._observers.items():
             if (queue := self._running.get(key)) is not None and queue.runs:

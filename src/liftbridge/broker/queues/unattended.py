@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from liftbridge.core.queues.state import QueueCounters, QueueState
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.protocol.names import JOBS_DYING_CAUSE, NO_WORKER_CAUSE
+from liftbridge.protocol.conditions import StatusCondition
 
 DEATHS_IN_A_ROW = 3
 
@@ -50,10 +50,12 @@ class QueueObserver:
             self._done = counts.done
             self._earlier_deaths = counts.dead_letters if earlier_deaths is None else earlier_deaths
 
-    def causes(self, counts: QueueCounters | pb.QueuePartition, *, needs_worker: bool) -> Iterator[str]:
+    def causes(
+        self, counts: QueueCounters | pb.QueuePartition, *, needs_worker: bool
+    ) -> Iterator[StatusCondition]:
         """Yield the causes for the status. The arguments are current, and so can end a cause at once."""
         if self._times_without_worker > 1 and needs_worker:
-            yield NO_WORKER_CAUSE
+            yield StatusCondition.NO_WORKER
         deaths = min(counts.dead, counts.dead_letters - self._earlier_deaths)
         if counts.done == self._done and deaths >= DEATHS_IN_A_ROW:
-            yield JOBS_DYING_CAUSE
+            yield StatusCondition.JOBS_DYING

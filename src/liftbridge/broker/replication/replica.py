@@ -8,9 +8,9 @@ from typing import Protocol
 import trio
 
 from liftbridge._log import LogBase
-from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.log import KEPT_DAYS, Log, ReceivedBatches
+from liftbridge.protocol.conditions import StatusCondition
 
 # A log line with the partition, what was removed from its log, and the directory.
 KEPT_ASIDE = f"%s: %s are kept for up to {KEPT_DAYS} days in %s, which `liftbridge log restore` can read"
@@ -94,7 +94,7 @@ class ReplicatedLog(Protocol):
     def contain(self, task: str, error: Exception) -> None:
         """Report an unexpected exception, and take the replica offline until its log is open again."""
 
-    def fail(self, reason: str, cause: PartitionProblemCause = PartitionProblemCause.WRITE_FAILED) -> None:
+    def fail(self, reason: str, cause: StatusCondition = StatusCondition.WRITE_FAILED) -> None:
         """Take the partition offline, because its log is unusable."""
 
 

@@ -29,11 +29,11 @@ from liftbridge.broker.services import ServerProblem
 from liftbridge.core.replication.follower import ResetLogAction, TruncateLogAction
 from liftbridge.core.replication.verdict import TruncationLoss, is_abandoned
 from liftbridge.log import KEPT_DAYS
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.stream_settings import REPLICATED
 from liftbridge.util.formatting import counted
 from liftbridge.util.prometheus import MetricFamilies
 
-CAUSE = "messages_truncated"
 SHOWN_SECONDS = 900.0  # as long as a gap in the messages from NATS
 # One failover may truncate thousands of logs. The status lists the worst, and the server's log has all.
 MAX_LISTED = 5
@@ -63,7 +63,7 @@ class _LostMessages:
             # The metadata does not say since when the stream has been replicated, so this is still reported.
             why = "They were not committed, so none was acked unless the stream has just become replicated"
         return ServerProblem(
-            CAUSE,
+            StatusCondition.MESSAGES_TRUNCATED,
             f"{self.partition} has lost {counted(sum(self.loss), 'message')} from offset {self.offset} on, "
             f"which its leader {self.leader} lacks. {why}",
             f"they are kept for up to {KEPT_DAYS} days, and `liftbridge log restore {self.kept} NEW-STREAM` "
@@ -121,7 +121,7 @@ class TruncationReporter:
         if rest := losses[MAX_LISTED:]:
             messages = counted(sum(sum(lost.loss) for lost in rest), "message")
             text = f"{counted(len(rest), 'further truncation')} removed {messages} that leaders lack"
-            yield ServerProblem(CAUSE, text, "the log of this server says where they are kept")
+            yield ServerProblem(StatusCondition.MESSAGES_TRUNCATED, text)
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         text = "Messages that replicas have truncated because their leaders lack them."

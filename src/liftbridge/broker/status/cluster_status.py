@@ -20,9 +20,8 @@ from liftbridge.broker.cluster.health.released_names import impairment_label, st
 from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import metadata_problem
-from liftbridge.broker.partitions.removal import COPY_KEPT
 from liftbridge.broker.status.reports import HealthReportCollector
-from liftbridge.broker.stream_info.problems import ELECTION_WAITS, MAX_LISTED, partition_problem
+from liftbridge.broker.stream_info.problems import MAX_LISTED, partition_problem
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.partition_problems import PartitionProblem, with_problems
@@ -30,9 +29,9 @@ from liftbridge.core.metadata.placement_risks import placement_risks
 from liftbridge.core.metadata.removal import hindrance
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.feature_levels import first_release_with
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.protocol.names import NOT_JOINED_CAUSE, SILENT_CAUSE
 
 # How long `Status` waits to catch up with the controller.
 REFRESH_TIMEOUT = 1.0
@@ -115,9 +114,8 @@ async def describe_cluster(
                 each for each in health[broker.id].problems if _is_relevant(each, state, silent)
             )
             if broker.removing and not entry.hindrance:
-                entry.hindrance = next(
-                    (each.reason for each in entry.problems if each.cause == COPY_KEPT), ""
-                )
+                kept = StatusCondition.COPY_KEPT.label
+                entry.hindrance = next((each.reason for each in entry.problems if each.cause == kept), "")
             entry.stored_bytes = health[broker.id].stored_bytes
             entry.checked_bytes = health[broker.id].checked_bytes
             if health[broker.id].HasField("disk"):
@@ -126,7 +124,7 @@ async def describe_cluster(
             entry.quotas.extend(health[broker.id].quotas)
         elif broker.id in silent and broker.alive:
             entry.problems.add(
-                cause=SILENT_CAUSE,
+                cause=StatusCondition.SILENT.label,
                 reason=f"no answer to {controller.broker}: {silent[broker.id]}",
                 advice=f"start {broker.id}. If it runs, check the network between the two, and its log",
                 broker=controller.broker,
@@ -139,11 +137,11 @@ async def describe_cluster(
 
 def _is_relevant(problem: cluster_pb2.Problem, state: ClusterState, silent: Collection[str]) -> bool:
     """Return whether a problem that a server reports belongs in the status."""
-    if problem.cause == NOT_JOINED_CAUSE:
+    if problem.cause == StatusCondition.NOT_JOINED.label:
         return problem.peer not in state.brokers  # the reporting server may have older metadata
     # If a server does not respond to us either, it is probably down. The "unreachable" reports about it would
     # suggest a misconfiguration.
-    return problem.cause != "unreachable" or problem.peer not in silent
+    return problem.cause != StatusCondition.UNREACHABLE.label or problem.peer not in silent
 
 
 def _describe_risks(
@@ -151,7 +149,8 @@ def _describe_risks(
 ) -> None:
     voters = [each.id for each in response.brokers if each.votes]
     for risk in placement_risks(state.streams.values(), brokers, voters):
-        entry = response.risks.add(cause=risk.cause, reason=risk.reason, advice=risk.advice)
+        advice = risk.advice or risk.cause.remedy
+        entry = response.risks.add(cause=risk.cause.label, reason=risk.reason, advice=advice)
         for stream, partition in risk.partitions[:MAX_LISTED]:
             entry.partitions.add(stream=stream, partition=partition)
 
@@ -190,7 +189,8 @@ def _describe_problems(
     for row in sorted(rows.values(), key=lambda row: row.rank)[:MAX_LISTED]:
         entry = _describe(row)
         problem = metadata_problem(row.stream, row.partition)
-        if problem is not None and all(each.cause != ELECTION_WAITS for each in row.problems):
+        causes = {each.cause for each in row.problems}
+        if problem is not None and StatusCondition.ELECTION_WAITS.label not in causes:
             entry.problems.append(partition_problem(row.stream.name, row.partition.id, problem, own).problem)
         response.troubled.append(entry)
 

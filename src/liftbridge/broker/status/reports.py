@@ -13,7 +13,6 @@ Tests: tests/cli/clusters/test_cli_health.py.
 from __future__ import annotations
 
 import time
-from dataclasses import asdict
 
 from liftbridge import __version__
 from liftbridge.broker.cluster.bootstrap import is_in_use, missing_peers
@@ -22,22 +21,22 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.groups.stuck import StuckGroupDetector
-from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.leadership.service import LeadershipService
 from liftbridge.broker.partitions.maintenance.service import MaintenanceService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.requests import NOTHING, PeerRequest
-from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.services import ServerProblem, ServiceRegistry
 from liftbridge.broker.status.unattended import UnattendedWorkCollector
 from liftbridge.broker.stream_info.problems import MAX_LISTED, blocked_elections, partition_problem
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.conditions import StatusCondition
 
 HEALTH = PeerRequest("server.health", NOTHING, cluster_pb2.BrokerHealth)
 
 # Problems that the requesting server can derive from its own copy of the metadata.
-_OF_METADATA = (PartitionProblemCause.NO_LEADER, PartitionProblemCause.TOO_FEW_IN_SYNC)
+_OF_METADATA = (StatusCondition.NO_LEADER, StatusCondition.TOO_FEW_IN_SYNC)
 
 
 class HealthReportCollector:
@@ -76,19 +75,19 @@ class HealthReportCollector:
         health.stored_bytes = progress.stored
         health.checked_bytes = progress.checked
         for each in self._services.problems():
-            health.problems.add(**asdict(each), broker=self._broker)
+            health.problems.append(self._encode(each))
         peers = self._services.config.clustering.raft_bootstrap_peers
         for each in missing_peers(peers, self._state.brokers, self._services.data.cluster_id):
             if is_in_use(self._state.streams.values(), time.time_ns()):
-                health.notices.append(f"{each.reason}; {each.advice}")
+                health.notices.append(str(each))
             else:
-                health.problems.add(**asdict(each), broker=self._broker)
+                health.problems.append(self._encode(each))
         if kept := self._replicas.remover.problem():
-            health.problems.add(**asdict(kept), broker=self._broker, stores=True, reads=True)
+            health.problems.append(self._encode(kept, works=True))
         found = []
         async for partition in in_slices(self._replicas):
             problem = partition.worst_problem
-            if problem is not None and problem.cause is PartitionProblemCause.TOO_FEW_IN_SYNC:
+            if problem is not None and problem.cause is StatusCondition.TOO_FEW_IN_SYNC:
                 # A hole in the leader's log may be what keeps the followers out of sync.
                 problem = partition.replica_log.problems.flaw
             if problem is not None and problem.cause not in _OF_METADATA:
@@ -103,6 +102,10 @@ class HealthReportCollector:
                 partition_problem(partition.stream.name, partition.metadata.id, problem, self._broker)
             )
         return health
+
+    def _encode(self, problem: ServerProblem, *, works: bool = False) -> cluster_pb2.Problem:
+        fields = vars(problem) | {"cause": problem.cause.label}
+        return cluster_pb2.Problem(**fields, broker=self._broker, stores=works, reads=works)
 
     # -- all servers
 

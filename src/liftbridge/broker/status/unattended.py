@@ -1,8 +1,8 @@
 """Collects the work that nobody does: queues without workers or with dying jobs, and groups without members.
 
 Each server responds from its latest observations, so a status costs one request per server. The entries are
-reported as risks, which released clients print without calling the cluster unhealthy. They are not part of
-the health report, because a released server would pass them on as problems, which block a rolling upgrade.
+reported as risks, which do not make the cluster unhealthy. They are not part of the health report, whose
+problems block a rolling upgrade.
 
 Invariant: there are at most `MAX_ENTRIES_PER_CAUSE` entries for a cause, and no server builds more.
 
@@ -25,7 +25,7 @@ from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.problems import MAX_LISTED
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.names import NO_MEMBER_CAUSE, NO_WORKER_CAUSE
+from liftbridge.protocol.conditions import StatusCondition
 
 # The response has only `risks`.
 UNATTENDED = PeerRequest("server.unattended", NOTHING, cluster_pb2.StatusResponse)
@@ -46,7 +46,7 @@ class UnattendedWorkCollector:
         return cluster_pb2.StatusResponse(risks=await self._own())
 
     async def of_all(self) -> list[cluster_pb2.PlacementRisk]:
-        """Return the entries of the servers that respond. Older servers decline the request."""
+        """Return the entries of the servers that respond."""
         answers, _ = await ask_members(self._cluster, UNATTENDED, None)
         return _merged(risk for answer in answers.values() for risk in answer.risks)
 
@@ -57,19 +57,19 @@ async def of_groups(lags: GroupLagMonitor, cursors: CursorStore) -> list[cluster
     for group, places in await lags.unattended(cursors, MAX_ENTRIES_PER_CAUSE):
         reason = f"group {shown(group)} has unread messages and no member"
         advice = f"start a member, or see `liftbridge group describe {shlex.quote(group)}`"
-        entries.append(_entry(NO_MEMBER_CAUSE, reason, advice, places))
+        entries.append(_entry(StatusCondition.NO_MEMBER.label, reason, advice, places))
     return entries
 
 
 def of_queues(queues: QueueManager) -> Iterator[cluster_pb2.PlacementRisk]:
     """Yield this server's entries for queues."""
     partitions = defaultdict(list)
-    for cause, (stream, partition, group) in queues.unattended():
-        partitions[cause, group, stream].append((stream, partition))
+    for condition, (stream, partition, group) in queues.unattended():
+        partitions[condition.label, group, stream].append((stream, partition))
     for cause, group, stream in _first_of_each_cause(partitions):
         queue = f"queue {shown(group)} of stream {shown(stream)}"
         names = f"{shlex.quote(stream)} --group {shlex.quote(group)}"
-        if cause == NO_WORKER_CAUSE:
+        if cause == StatusCondition.NO_WORKER.label:
             reason = f"{queue} has waiting jobs and no worker"
             advice = f"start a worker, or see `liftbridge queue describe {names}`"
         else:

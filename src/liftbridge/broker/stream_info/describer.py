@@ -18,16 +18,11 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.stream_info.description import add_follower, add_partition, merge_followers
-from liftbridge.broker.stream_info.problems import (
-    ELECTION_WAITS,
-    MAX_LISTED,
-    blocked_elections,
-    partition_problem,
-)
+from liftbridge.broker.stream_info.problems import MAX_LISTED, blocked_elections, partition_problem
 from liftbridge.broker.stream_info.settings import settings_in_effect
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.names import SILENT_CAUSE
+from liftbridge.protocol.conditions import StatusCondition
 
 
 class StreamDescriber:
@@ -54,7 +49,7 @@ class StreamDescriber:
         explained = {
             (each.stream, each.partition)
             for each in response.problems
-            if each.problem.cause == ELECTION_WAITS
+            if each.problem.cause == StatusCondition.ELECTION_WAITS.label
         }
         for name in request.streams or list(self._state.streams):
             stream = self._state.streams.get(name)
@@ -123,5 +118,5 @@ def _add_unknown_offsets(
 ) -> None:
     """Report that the offsets of a partition are unknown."""
     if len(response.problems) < MAX_LISTED:
-        problem = cluster_pb2.Problem(cause=SILENT_CAUSE, reason=reason, broker=broker)
+        problem = cluster_pb2.Problem(cause=StatusCondition.SILENT.label, reason=reason, broker=broker)
         response.problems.add(stream=stream, partition=partition_id, problem=problem)

@@ -16,8 +16,8 @@ from liftbridge.broker.cluster.cluster import ClusterMember
 from liftbridge.broker.partition_health import PartitionHealthProblem
 from liftbridge.core.metadata.comparison import Wait
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.conditions import StatusCondition
 
-ELECTION_WAITS = "election_waits"
 # The maximum number of partition problems in a response.
 MAX_LISTED = 1000
 
@@ -27,7 +27,7 @@ def partition_problem(
 ) -> cluster_pb2.PartitionProblem:
     """Return the entry for a problem that `broker` reports."""
     encoded = cluster_pb2.Problem(
-        cause=problem.cause.value,
+        cause=problem.cause.label,
         reason=problem.reason,
         advice=problem.advice,
         stores=problem.stores,
@@ -64,6 +64,6 @@ def _explain(stream: str, wait: Wait, broker: str) -> cluster_pb2.Problem:
     else:
         reason = f"the election waits until {' or '.join(wait.awaited)} has opened its log"
         advice = f"if that lasts, fix the problem that the status or the log shows for {awaited}"
-    return cluster_pb2.Problem(
-        cause=ELECTION_WAITS, reason=f"nobody leads the partition: {reason}", advice=advice, broker=broker
-    )
+    cause = StatusCondition.ELECTION_WAITS.label
+    reason = f"nobody leads the partition: {reason}"
+    return cluster_pb2.Problem(cause=cause, reason=reason, advice=advice, broker=broker)

@@ -22,7 +22,7 @@ from liftbridge.admin.streams.contents import problem_document
 from liftbridge.admin.upgrade import describe_versions, upgrade_document
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
-from liftbridge.protocol.names import NOT_JOINED_CAUSE
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
@@ -154,8 +154,8 @@ async def _wait_until_healthy(client: lc.Client, output: CommandOutput) -> Clust
         found = await client.cluster.status()
         # A peer may be listed by mistake, in which case only the operator can end the wait.
         for problem in (each for broker in found.brokers for each in broker.problems):
-            is_late = problem.cause == NOT_JOINED_CAUSE and anyio.current_time() >= explain_at
-            if is_late and problem.reason not in explained:
+            is_missing_peer = problem.cause == StatusCondition.NOT_JOINED.label
+            if is_missing_peer and anyio.current_time() >= explain_at and problem.reason not in explained:
                 explained.add(problem.reason)
                 output.note(f"still waiting, because {problem}")
         return sum(finding.pending for finding in findings_of(found))

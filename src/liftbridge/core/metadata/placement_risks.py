@@ -22,6 +22,7 @@ from liftbridge.core.metadata.brokers import RegisteredBroker
 from liftbridge.core.metadata.durability import REPLICAS
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.topology import FailureDomains, Topology
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.names import RESERVED_NAMES
 from liftbridge.util.formatting import counted
 
@@ -30,9 +31,9 @@ from liftbridge.util.formatting import counted
 class PlacementRisk:
     """A weakness of the placement. The attributes are those of the message in `cluster.proto`."""
 
-    cause: str
+    cause: StatusCondition
     reason: str
-    advice: str
+    advice: str = ""  # if the remedy of the cause does not say enough
     partitions: Sequence[tuple[str, int]] = ()
 
 
@@ -43,7 +44,7 @@ def placement_risks(
     streams = [each for each in streams if each.settings.is_replicated or not _has_single_copy(each)]
     if len(members) > 1 and (lone := list(filter(_has_single_copy, streams))):
         yield PlacementRisk(
-            "one_replica",
+            StatusCondition.ONE_REPLICA,
             f"{counted(len(lone), 'stream')} with one replica would not survive the loss of a server",
             f"run `liftbridge cluster replicas STREAM {min(len(members), REPLICAS)}`",
             [(each.name, part.id) for each in lone for part in each.partitions if len(part.target) == 1],
@@ -53,14 +54,16 @@ def placement_risks(
     if "" in zones and len(zones) > 1:
         names = ", ".join(sorted(each.id for each in members if not each.zone))
         reason = f"the zone of {names} is unknown, so replicas there may share a zone with others"
-        yield PlacementRisk("zone_unknown", reason, "set clustering.zone on every server")
+        yield PlacementRisk(StatusCondition.ZONE_UNKNOWN, reason)
     if len(zones - {""}) > 1:
         kind = "zone"
+        shared, few = StatusCondition.ZONE_SHARED, StatusCondition.FEW_ZONES
         domains = topology.zones
         least = 1
     # A broker that is down may still have the id that its machine had before a reboot.
     elif topology.machines.matters and len({each.machine for each in members if each.alive}) > 1:
         kind = "machine"
+        shared, few = StatusCondition.MACHINE_SHARED, StatusCondition.FEW_MACHINES
         domains = topology.machines
         least = 2
     else:
@@ -70,11 +73,15 @@ def placement_risks(
         advice = f"spread the servers over three {kind}s or more"
         if domains.can_spread(3, 1):
             advice = "start all servers, end their drains, and allow three voters or more"
-        yield PlacementRisk("majority", reason, advice)
-    remedies = _remedies(kind, members)
-    for cause, partitions in sorted(_exposed(streams, kind, domains, least).items(), reverse=True):
-        reason = f"{counted(len(partitions), 'partition')} would not survive the loss of one {kind}"
-        yield PlacementRisk(cause, reason, remedies[cause], partitions)
+        yield PlacementRisk(StatusCondition.MAJORITY, reason, advice)
+    closed = sorted(each.id for each in members if not (each.serves and each.duties.preferred_for_replicas))
+    exposed = _exposed(streams, domains, least, shared, few)
+    for cause in sorted(exposed, key=lambda cause: cause.label, reverse=True):
+        reason = f"{counted(len(exposed[cause]), 'partition')} would not survive the loss of one {kind}"
+        advice = cause.remedy
+        if cause is shared and closed:
+            advice += f", which cannot move replicas to {', '.join(closed)} now"
+        yield PlacementRisk(cause, reason, advice, exposed[cause])
 
 
 def _has_single_copy(stream: StreamRecord) -> bool:
@@ -86,30 +93,22 @@ def _has_single_copy(stream: StreamRecord) -> bool:
 
 
 def _exposed(
-    streams: Iterable[StreamRecord], kind: str, domains: FailureDomains, least: int
-) -> dict[str, list[tuple[str, int]]]:
+    streams: Iterable[StreamRecord],
+    domains: FailureDomains,
+    least: int,
+    shared: StatusCondition,
+    few: StatusCondition,
+) -> dict[StatusCondition, list[tuple[str, int]]]:
     """Return, by cause, the partitions that cannot spare the `least` or more replicas in one domain."""
-    by_cause: dict[str, list[tuple[str, int]]] = {}
+    by_cause: dict[StatusCondition, list[tuple[str, int]]] = {}
     most_lost = cache(domains.most_lost)
     for stream in streams:
         for partition in stream.partitions:
             replicas = partition.target
             spare = max(0, len(replicas) - stream.guarantees.min_isr_of(len(replicas)))
             if most_lost(replicas) >= max(least, spare + 1):
-                cause = f"{kind}_shared" if domains.can_spread(len(replicas), spare) else f"few_{kind}s"
-                by_cause.setdefault(cause if spare else "few_replicas", []).append(
+                cause = shared if domains.can_spread(len(replicas), spare) else few
+                by_cause.setdefault(cause if spare else StatusCondition.FEW_REPLICAS, []).append(
                     (stream.name, partition.id)
                 )
     return by_cause
-
-
-def _remedies(kind: str, members: Iterable[RegisteredBroker]) -> dict[str, str]:
-    rebalance = "run `liftbridge cluster rebalance`"
-    closed = ", ".join(
-        sorted(each.id for each in members if not (each.serves and each.duties.preferred_for_replicas))
-    )
-    return {
-        f"{kind}_shared": rebalance + (f", which cannot move replicas to {closed} now" if closed else ""),
-        f"few_{kind}s": f"add another {kind} and {rebalance}",
-        "few_replicas": "add replicas beyond minIsr with `liftbridge cluster replicas STREAM COUNT`",
-    }

@@ -26,6 +26,7 @@ from liftbridge.broker.datadir.clock import boot_clock
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.services import ServerProblem
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.quantities import SECOND
 
 CLOCK = PeerRequest(
@@ -120,9 +121,8 @@ def _problem(ahead: dict[str, int]) -> ServerProblem | None:
         return None
     skew = median_low(differing.values())
     return ServerProblem(
-        "clock_skew",
+        StatusCondition.CLOCK_SKEW,
         f"its clock is {timedelta(seconds=round(abs(skew) / SECOND))} {'ahead of' if skew > 0 else 'behind'} "
         f"that of {', '.join(sorted(differing))}, which makes the times of messages, retention and delays "
         "wrong",
-        "synchronize the clocks of all servers, for example with NTP",
     )

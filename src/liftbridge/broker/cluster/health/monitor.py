@@ -21,16 +21,16 @@ from collections.abc import Iterator
 
 import trio
 
-from liftbridge.broker.cluster.health.released_names import PROBLEM_CAUSES, impairment_label
+from liftbridge.broker.cluster.health.released_names import impairment_label
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
-from liftbridge.broker.metadata.raft_node import FAILURE_ADVICE
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.broker_operations import Impairment
 from liftbridge.core.metadata.health import SLOW_ROUND_TRIP, SLOW_SYNC, Condition, HealthState, ServerHealth
 from liftbridge.net.nats.connection import NatsUnavailableError
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.prometheus import MetricFamilies
 
 POLL_INTERVAL = 0.5
@@ -41,7 +41,6 @@ MAX_FLUSH_AGE = 10.0
 # A sync that takes this long is reported for `SLOW_SYNC_SHOWN` seconds, even if no other disk is faster.
 VERY_SLOW_SYNC = 5.0
 SLOW_SYNC_SHOWN = 30.0
-DISK_ADVICE = "check the disk, and what else uses it"
 # After this long without a controller, the advice includes the way back from a permanent loss.
 LONG_OUTAGE_SECONDS = 20.0
 
@@ -81,11 +80,11 @@ class HealthService(BaseServerService):
     def stuck(self) -> ServerProblem | None:
         """The problem that keeps this server from replicating messages or metadata, or None."""
         if self._controller.failure:
-            return ServerProblem("metadata_failed", self._controller.failure, FAILURE_ADVICE)
+            return ServerProblem(StatusCondition.METADATA_FAILED, self._controller.failure)
         seconds = max(self._storage.stalled_for(), self._controller.consensus.stalled_for())
         if seconds >= self._cluster.timeouts.stuck_disk:
             reason = f"its disk has not finished a write for {seconds:.0f} seconds"
-            return ServerProblem("disk_stuck", reason, DISK_ADVICE)
+            return ServerProblem(StatusCondition.DISK_STUCK, reason)
         return None
 
     @property
@@ -121,19 +120,14 @@ class HealthService(BaseServerService):
         if impairment is Impairment.SLOW_DISK:
             reason = f"its disk has been much slower than those of the other servers, {consequence}"
             seconds = self._storage.sync_seconds()
-            return ServerProblem(
-                PROBLEM_CAUSES[impairment], f"{reason}; a sync takes {seconds:.2g} seconds", DISK_ADVICE
-            )
+            return ServerProblem(StatusCondition.DISK_SLOW, f"{reason}; a sync takes {seconds:.2g} seconds")
         if impairment is Impairment.SLOW_NETWORK:
             reason = f"its requests have taken much longer than those of the other servers, {consequence}"
-            return ServerProblem(PROBLEM_CAUSES[impairment], reason, "check its network and its processors")
+            return ServerProblem(StatusCondition.NETWORK_SLOW, reason)
         seen_at, seconds = self._very_slow_sync
         if trio.current_time() < seen_at + SLOW_SYNC_SHOWN:
-            return ServerProblem(
-                PROBLEM_CAUSES[Impairment.SLOW_DISK],
-                f"its disk is slow: a sync takes {seconds:.0f} seconds",
-                DISK_ADVICE,
-            )
+            reason = f"its disk is slow: a sync takes {seconds:.0f} seconds"
+            return ServerProblem(StatusCondition.DISK_SLOW, reason)
         return None
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
@@ -252,4 +246,4 @@ class HealthService(BaseServerService):
                 "; if most servers or their disks are lost for good, stop all, and run `liftbridge recover` "
                 "on the data directory of a survivor"
             )
-        return ServerProblem("no_controller", reason, advice)
+        return ServerProblem(StatusCondition.NO_CONTROLLER, reason, advice)

@@ -1,7 +1,6 @@
 """The names under which states and impairments reach programs, which must not change.
 
-Each is derived here from its one name in the code (`core/metadata/health.py`). The problems `disk_full`,
-`disk_failed` and `nats_down` are not listed, because a server reports them whether or not they impair it.
+Each is derived here from its one name in the code (`core/metadata/health.py`).
 """
 
 from __future__ import annotations
@@ -11,9 +10,6 @@ from dataclasses import replace
 from liftbridge.core.metadata.broker_operations import Impairment
 from liftbridge.core.metadata.health import HealthState, ServerHealth, ShutdownPhase
 from liftbridge.proto import cluster_pb2
-
-# The cause of the problem that a slow server reports in the status.
-PROBLEM_CAUSES = {Impairment.SLOW_DISK: "disk_slow", Impairment.SLOW_NETWORK: "network_slow"}
 
 _STATUS_STATES = {
     HealthState.REMOVING: cluster_pb2.REMOVING,

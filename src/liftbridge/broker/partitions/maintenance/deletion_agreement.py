@@ -26,6 +26,7 @@ from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.stream_operations import AgreeOnDeletionsOperation
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.metadata_errors import MetadataError
 
 COMPACTION = PeerRequest(
@@ -131,8 +132,7 @@ class DeletionCoordinator:
             return None
         more = f" and {len(waiting) - 1} more partitions" if len(waiting) > 1 else ""
         return ServerProblem(
-            "deletions_kept",
+            StatusCondition.DELETIONS_KEPT,
             f"the tombstones and expired messages of {min(waiting)}{more} stay on disk until the replicas on "
             f"{', '.join(sorted(away))} are in sync",
-            "start those servers, or remove them from the cluster",
         )

@@ -20,10 +20,9 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.services import ServerProblem
 from liftbridge.native._wire import delay_refusal
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.metadata_errors import invalid
 from liftbridge.util.quantities import SECOND
-
-DELAY_BEYOND_RETENTION = "delay_beyond_retention"
 
 
 class RetentionMaxAgeCache(dict[bytes, int]):
@@ -57,7 +56,7 @@ def delay_beyond_retention(partition: PartitionReplica, delay: int) -> ServerPro
     if not 0 < retention < delay:
         return None
     return ServerProblem(
-        DELAY_BEYOND_RETENTION,
+        StatusCondition.DELAY_BEYOND_RETENTION,
         f"stream {name!r} has jobs whose delay is longer than its retention of {retention / SECOND:.10g} s, "
         "so they are removed before they are due",
         f"raise it with `liftbridge stream edit {shlex.quote(name)} --retention-max-age`",
@@ -74,7 +73,7 @@ def problems_of_delays(partitions: Iterable[PartitionReplica]) -> Iterator[Serve
             yield problem
         if now < delays.expiring_until:
             yield ServerProblem(
-                DELAY_BEYOND_RETENTION,
+                StatusCondition.DELAY_BEYOND_RETENTION,
                 f"stream {partition.stream.name!r} has received jobs whose delay is longer than their "
                 "Nats-TTL, so they expire before they are due",
                 "let their NATS publisher set a longer Nats-TTL, or none",

@@ -21,17 +21,14 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from liftbridge.broker.partition_health import (
-    PartitionHealthProblem,
-    PartitionProblemCategory,
-    PartitionProblemCause,
-)
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.replication.range_comparison import ReplicaDifference, ReplicaRangeComparator
 from liftbridge.broker.replication.value_comparison import CurrentValueComparator
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.log import CleaningStoppedError, CorruptBatchError, DiskBandwidthThrottle, LogError
 from liftbridge.log.segments import SealedSegment
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.containment import contained, retrying
 
 # The scrubber looks for due segments this many times per scrub interval, but at most once per second.
@@ -211,7 +208,7 @@ class LogScrubber:
         if difference and partition.replica_log.problems.get(PartitionProblemCategory.VALUES) is None:
             logger.error("%s: %s", partition, difference)
         problem = PartitionHealthProblem(
-            PartitionProblemCause.REPLICAS_DIFFER, difference, MEND_VALUES, stores=True
+            StatusCondition.REPLICAS_DIFFER, difference, MEND_VALUES, stores=True
         )
         partition.replica_log.problems.set(PartitionProblemCategory.VALUES, problem if difference else None)
 

@@ -23,6 +23,7 @@ from liftbridge.broker.replication.value_comparison import CurrentValueComparato
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.log import DiskBandwidthThrottle
 from liftbridge.log.deduplication import limit_producers
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.containment import retrying, run_contained
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -109,7 +110,7 @@ class MaintenanceService(BaseServerService):
 
     def problems(self) -> Iterable[ServerProblem]:
         if hindrance := self.eraser.hindrance:
-            yield ServerProblem("not_erased", hindrance)
+            yield ServerProblem(StatusCondition.NOT_ERASED, hindrance)
         if problem := self._deletions.problem():
             yield problem
 

@@ -11,14 +11,9 @@ from collections.abc import Iterator, Sequence
 from liftbridge.broker.services import ServerProblem
 from liftbridge.core.metadata.validation import RESERVED_NAMES, shown
 from liftbridge.net.nats.backlog import Backlog, Traffic
+from liftbridge.protocol.conditions import StatusCondition
 
 MAX_LISTED_STREAMS = 10
-
-_CAUSE = "nats_slow_subscriber"
-_ADVICE = (
-    "stop that subscriber or make it faster. NATS lists it first under `/connz?sort=pending` on its "
-    "monitoring port, and logs `Slow Consumer` when it disconnects it"
-)
 
 
 def held_back_problems(backlogs: Sequence[Backlog]) -> Iterator[ServerProblem]:
@@ -38,7 +33,7 @@ def _about_acks(names: Sequence[str], *, are_dropped: bool) -> ServerProblem:
         f"the acks for NATS publishers to {_listed(names)} {fate}, because a publisher or another "
         "subscriber of the reply subjects does not keep up, or the link to NATS is full"
     )
-    return ServerProblem(_CAUSE, reason, _ADVICE)
+    return ServerProblem(StatusCondition.NATS_SLOW_SUBSCRIBER, reason)
 
 
 def _about_messages(names: Sequence[str], *, are_copies: bool) -> ServerProblem:
@@ -48,12 +43,12 @@ def _about_messages(names: Sequence[str], *, are_copies: bool) -> ServerProblem:
     )
     editable = [name for name in names if name not in RESERVED_NAMES]
     if not (are_copies and editable):
-        return ServerProblem(_CAUSE, reason, _ADVICE)
+        return ServerProblem(StatusCondition.NATS_SLOW_SUBSCRIBER, reason)
     name = shlex.quote(editable[0]) if len(editable) == 1 else "NAME"
     command = f"liftbridge stream edit {name} --no-nats-copies"
-    return ServerProblem(
-        _CAUSE, reason, f"{_ADVICE}. If nobody needs these messages on NATS, run `{command}`"
-    )
+    cause = StatusCondition.NATS_SLOW_SUBSCRIBER
+    advice = f"{cause.remedy}. If nobody needs these messages on NATS, run `{command}`"
+    return ServerProblem(cause, reason, advice)
 
 
 def _listed(names: Sequence[str]) -> str:

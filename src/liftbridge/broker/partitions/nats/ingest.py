@@ -17,9 +17,10 @@ from collections.abc import Awaitable
 import trio
 
 from liftbridge._log import LATENCY_BOUNDS
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem
 from liftbridge.native._wire import DurationHistogram
 from liftbridge.net.nats.connection import MAX_PENDING, NatsConnection
+from liftbridge.protocol.conditions import StatusCondition
 
 # After a read with at least this many messages that need no acks, the next read is delayed to batch more.
 FLOOD_MESSAGES = 256
@@ -60,7 +61,7 @@ class IngestConnection:
         elif self._down is None:
             reason = self.connection.last_error or "connecting"
             self._down = PartitionHealthProblem(
-                PartitionProblemCause.NATS_DOWN, f"the server has no connection to NATS: {reason}"
+                StatusCondition.NATS_DOWN, f"the server has no connection to NATS: {reason}"
             )
         return self._down
 

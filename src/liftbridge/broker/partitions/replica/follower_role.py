@@ -13,15 +13,12 @@ from __future__ import annotations
 import logging
 from functools import partial
 
-from liftbridge.broker.partition_health import (
-    PartitionHealthProblem,
-    PartitionProblemCategory,
-    PartitionProblemCause,
-)
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
+from liftbridge.protocol.conditions import StatusCondition
 
 logger = logging.getLogger("liftbridge.partition")
 
@@ -60,7 +57,7 @@ class FollowerRole(ReplicaRole):
                 f"its log has leader epoch {newest}, but the cluster's metadata is older and has epoch "
                 f"{metadata.leader_epoch}. The log is kept. Stop this server, move {self._replica.directory} "
                 "elsewhere, and recover its messages with `liftbridge log restore`",
-                PartitionProblemCause.REPLICAS_DIFFER,
+                StatusCondition.REPLICAS_DIFFER,
             )
             return
         if self._replica.log.start_offset == self._replica.log.next_offset:
@@ -94,7 +91,7 @@ class FollowerRole(ReplicaRole):
             last = replica.high_watermark
             directory = replica.directory
             problem = PartitionHealthProblem(
-                PartitionProblemCause.REPLICAS_DIFFER,
+                StatusCondition.REPLICAS_DIFFER,
                 f"{own} cannot follow, because it keeps the committed offsets {offset} to {last}, which the "
                 "leader has lost",
                 f"if that lasts, stop {own}, save them with `liftbridge log restore {directory} STREAM "

@@ -32,12 +32,7 @@ import trio
 
 from liftbridge._log import CopiedMessages
 from liftbridge.broker.datadir.free_space import write_trial
-from liftbridge.broker.partition_health import (
-    PartitionHealthProblem,
-    PartitionProblemCategory,
-    PartitionProblemCause,
-    log_problem,
-)
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory, log_problem
 from liftbridge.broker.partitions.replica import intake_events, leader_intake
 from liftbridge.broker.partitions.replica.mirror_progress import MirrorProgress
 from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
@@ -49,6 +44,7 @@ from liftbridge.core.replication.nats_intake import LEADING, IntakeState
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import BatchCommitter
 from liftbridge.net.poller import recheck_deadlines
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.reasons import Reason
 
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
@@ -270,10 +266,9 @@ class LeaderRole(ReplicaRole):
         deduplication.expire(self._clock())
         if forgotten := deduplication.dropped - self._ids_dropped:
             problem = PartitionHealthProblem(
-                PartitionProblemCause.IDS_FORGOTTEN,
+                StatusCondition.IDS_FORGOTTEN,
                 f"the ids of messages need more than streams.dedup.max.bytes, so {forgotten} were forgotten "
                 "early: a message that is sent again may be stored twice",
-                "raise the limit, or shorten the dedup window of the stream",
                 stores=True,
             )
         self._ids_dropped = deduplication.dropped
@@ -333,12 +328,12 @@ class LeaderRole(ReplicaRole):
         replica = self._replica
         replica.report_if_unexpected("append", error)
         if self._log.failed is not None:
-            problem = log_problem(f"the log failed: {error}", error, PartitionProblemCause.WRITE_FAILED)
+            problem = log_problem(f"the log failed: {error}", error, StatusCondition.WRITE_FAILED)
             self._report_unknown(str(problem), self._discard_batch)
             replica.take_offline(problem)
             return
         problem = log_problem(
-            f"the message cannot be written: {error}", error, PartitionProblemCause.WRITE_FAILED, reads=True
+            f"the message cannot be written: {error}", error, StatusCondition.WRITE_FAILED, reads=True
         )
         self.refuse_batch(str(problem))
         if replica.space is not None:

@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.replication.followers import PartitionFollowerTracker
 from liftbridge.broker.replication.handover import Handover
+from liftbridge.protocol.conditions import StatusCondition
 
 
 class OfflineRole(ReplicaRole):
@@ -55,4 +56,4 @@ class OfflineRole(ReplicaRole):
     @property
     def is_lost(self) -> bool:
         """Whether the log may lack messages that it once had."""
-        return self.problem.cause is PartitionProblemCause.LOG_DAMAGED
+        return self.problem.cause is StatusCondition.LOG_DAMAGED

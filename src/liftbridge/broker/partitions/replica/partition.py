@@ -32,7 +32,6 @@ from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
 from liftbridge.broker.partition_health import (
     PartitionHealthProblem,
     PartitionProblemCategory,
-    PartitionProblemCause,
     metadata_problem,
 )
 from liftbridge.broker.partitions.replica import candidacy, intake_events
@@ -49,6 +48,7 @@ from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log.log import Log
 from liftbridge.native._wire import ReceiveCounters, message_prefix
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.wakeup import Wakeup
 
@@ -393,7 +393,7 @@ class PartitionReplica:
 
     def damage_changed(self, text: str, advice: str = "") -> None:
         """Set the problem that describes known damage to the log, or clear it if `text` is empty."""
-        problem = PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, text, advice, stores=True)
+        problem = PartitionHealthProblem(StatusCondition.LOG_DAMAGED, text, advice, stores=True)
         self._problems.set(PartitionProblemCategory.DAMAGE, problem if text else None)
         self.replica_log.recorded = None
         self.waiters.wake()
@@ -406,9 +406,7 @@ class PartitionReplica:
             "while its server is stopped"
         )
         problem = (
-            PartitionHealthProblem(
-                PartitionProblemCause.REPLICAS_DIFFER, texts[0] + more, advice, stores=True
-            )
+            PartitionHealthProblem(StatusCondition.REPLICAS_DIFFER, texts[0] + more, advice, stores=True)
             if texts
             else None
         )

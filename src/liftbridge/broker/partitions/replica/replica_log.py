@@ -25,7 +25,7 @@ import trio
 
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
+from liftbridge.broker.partition_health import PartitionHealthProblem, log_problem
 from liftbridge.broker.partitions.nats.acks import StreamAckSender
 from liftbridge.broker.partitions.nats.direct_paths import DirectPublishRegistry
 from liftbridge.broker.partitions.nats.ingest import IngestConnection
@@ -63,6 +63,7 @@ from liftbridge.log.counting import MessageCount, count_stored
 from liftbridge.log.reader import LogReader
 from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, ReplicaLogBase, copy_mark
 from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.containment import report_failure
 from liftbridge.util.exception_groups import leaves
 
@@ -392,7 +393,7 @@ class ReplicaLog(ReplicaLogBase):
     def replace_log(self, reason: str) -> None:
         """Go offline, and replace the log with the leader's as soon as another replica is complete."""
         self.outdated = True
-        self.take_offline(PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False))
+        self.take_offline(PartitionHealthProblem(StatusCondition.LOG_DAMAGED, reason, reads=False))
 
     def apply_settings(self, settings: PartitionSettings) -> None:
         self.settings = settings
@@ -443,7 +444,7 @@ class ReplicaLog(ReplicaLogBase):
         for times in (self.sync_times, self.commit_times):
             times.continue_at(self.log.next_offset)
 
-    def fail(self, reason: str, cause: PartitionProblemCause = PartitionProblemCause.WRITE_FAILED) -> None:
+    def fail(self, reason: str, cause: StatusCondition = StatusCondition.WRITE_FAILED) -> None:
         """Take the partition offline until its log is open again."""
         failed = None if self._log is None else self._log.failed
         self.take_offline(log_problem(reason, failed or LogError(reason), cause))
@@ -571,7 +572,7 @@ class ReplicaLog(ReplicaLogBase):
             self.contain("sync", error)
             return
         reason = f"fsync failed, nothing written since can be trusted: {error}"
-        self.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))
+        self.take_offline(log_problem(reason, error, StatusCondition.WRITE_FAILED))
 
     async def _flushed(self, log: Log) -> None:
         """Wait until the flusher has completed all requests for a log, after which it makes no

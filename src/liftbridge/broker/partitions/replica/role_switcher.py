@@ -13,12 +13,7 @@ Tests: tests/broker/test_partition_health.py, tests/virtual/test_virtual_deposed
 from __future__ import annotations
 
 from liftbridge.broker.config.partition_settings import PartitionSettings
-from liftbridge.broker.partition_health import (
-    PartitionProblemCategory,
-    PartitionProblemCause,
-    log_problem,
-    metadata_problem,
-)
+from liftbridge.broker.partition_health import PartitionProblemCategory, log_problem, metadata_problem
 from liftbridge.broker.partitions.replica import candidacy, intake_events, leader_intake, listener
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
@@ -28,6 +23,7 @@ from liftbridge.broker.partitions.replica.state import ENDED, ReplicaEvent, Repl
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log import LogError
+from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.reasons import Reason
 
 NOT_LEADER = "another server leads the partition, or nobody does"
@@ -52,7 +48,7 @@ def begin_role(partition: PartitionReplica) -> LeaderRole | FollowerRole | None:
 
 def _fail_to_lead(partition: PartitionReplica, error: Exception) -> None:
     partition.take_offline(
-        log_problem(f"the leader epoch cannot begin: {error}", error, PartitionProblemCause.WRITE_FAILED)
+        log_problem(f"the leader epoch cannot begin: {error}", error, StatusCondition.WRITE_FAILED)
     )
 
 

@@ -8,15 +8,12 @@ from __future__ import annotations
 import secrets
 from functools import partial
 
-from liftbridge.broker.partition_health import (
-    PartitionHealthProblem,
-    PartitionProblemCategory,
-    PartitionProblemCause,
-)
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.nats.plain_subjects import plain_route, private_prefix, private_subject
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.protocol.conditions import StatusCondition
 
 
 def new_queue_group(replica: ReplicaLog) -> str:
@@ -98,7 +95,7 @@ def describe_subscription_errors(replica: ReplicaLog, subscriptions: NatsSubscri
 def set_subscription_problems(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> bool:
     """Update a leader's problems from the subjects that NATS refuses, and return whether there are any."""
     first, others = describe_subscription_errors(replica, subscriptions)
-    problem = partial(PartitionHealthProblem, PartitionProblemCause.NATS_REFUSED)
+    problem = partial(PartitionHealthProblem, StatusCondition.NATS_REFUSED)
     replica.problems.set(PartitionProblemCategory.SUBSCRIPTION, problem(first) if first else None)
     replica.problems.set(
         PartitionProblemCategory.MORE_SUBJECTS, problem(others, stores=True) if others else None
