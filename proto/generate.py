@@ -6,6 +6,8 @@ clients' contract, so every Liftbridge client registers the same names; in the d
 not load ours beside theirs.
 
 The extensions encode some messages themselves, and get their field numbers in src/liftbridge/native/shared.
+
+Before protoc runs, setting_lists.py writes the stream settings into the sources that list them.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import re
 import sys
 import tempfile
 
+import setting_lists
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from grpc_tools import protoc
 
@@ -92,6 +95,11 @@ def generated_in(package: pathlib.Path) -> dict[str, bytes]:
 def main() -> int:
     """Generate, or with --check compare; returns the exit status."""
     check = "--check" in sys.argv[1:]
+    for name, text in setting_lists.outdated_files(ROOT).items():
+        if check:
+            print(f"the stream settings in {name} are not up to date; run `make proto`", file=sys.stderr)
+            return 1
+        (ROOT / name).write_text(text, encoding="utf-8")
     with tempfile.TemporaryDirectory() as scratch:
         generate(pathlib.Path(scratch))
         fresh = generated_in(pathlib.Path(scratch) / "liftbridge")

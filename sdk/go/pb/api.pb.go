@@ -346,8 +346,8 @@ func (ConsumerGroupMetadata_Error) EnumDescriptor() ([]byte, []int) {
 	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{19, 0}
 }
 
-// Special values of `partition`. They are not a field of their own, because an older server would ignore that and
-// store the message in partition 0. It refuses these with NOT_FOUND.
+// Special values of `partition`. They are not a field of their own, because the original server would ignore that
+// and store the message in partition 0. It refuses these with NOT_FOUND.
 type PublishRequest_Partitioning int32
 
 const (
@@ -709,42 +709,42 @@ func (x *NullableBool) GetValue() bool {
 }
 
 type CreateStreamRequest struct {
-	state                         protoimpl.MessageState `protogen:"open.v1"`
-	Subject                       string                 `protobuf:"bytes,1,opt,name=subject,proto3" json:"subject,omitempty"`                                              // NATS subject, wildcards allowed
-	Name                          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`                                                    // unique in the cluster
-	Group                         string                 `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`                                                  // NATS queue group, empty = none
-	ReplicationFactor             int32                  `protobuf:"varint,4,opt,name=replicationFactor,proto3" json:"replicationFactor,omitempty"`                         // 0 = 1, -1 = every server
-	Partitions                    int32                  `protobuf:"varint,5,opt,name=partitions,proto3" json:"partitions,omitempty"`                                       // 0 = 1
-	RetentionMaxBytes             *NullableInt64         `protobuf:"bytes,6,opt,name=retentionMaxBytes,proto3" json:"retentionMaxBytes,omitempty"`                          // 0 = no limit
-	RetentionMaxMessages          *NullableInt64         `protobuf:"bytes,7,opt,name=retentionMaxMessages,proto3" json:"retentionMaxMessages,omitempty"`                    // 0 = no limit
-	RetentionMaxAge               *NullableInt64         `protobuf:"bytes,8,opt,name=retentionMaxAge,proto3" json:"retentionMaxAge,omitempty"`                              // ms, 0 = no limit
-	CleanerInterval               *NullableInt64         `protobuf:"bytes,9,opt,name=cleanerInterval,proto3" json:"cleanerInterval,omitempty"`                              // ms
-	SegmentMaxBytes               *NullableInt64         `protobuf:"bytes,10,opt,name=segmentMaxBytes,proto3" json:"segmentMaxBytes,omitempty"`                             // bytes
-	SegmentMaxAge                 *NullableInt64         `protobuf:"bytes,11,opt,name=segmentMaxAge,proto3" json:"segmentMaxAge,omitempty"`                                 // ms, 0 = by size only
-	CompactMaxGoroutines          *NullableInt32         `protobuf:"bytes,12,opt,name=compactMaxGoroutines,proto3" json:"compactMaxGoroutines,omitempty"`                   // parallelism of compaction
-	CompactEnabled                *NullableBool          `protobuf:"bytes,13,opt,name=compactEnabled,proto3" json:"compactEnabled,omitempty"`                               // keep the newest message of each key
-	AutoPauseTime                 *NullableInt64         `protobuf:"bytes,14,opt,name=autoPauseTime,proto3" json:"autoPauseTime,omitempty"`                                 // ms, 0 = never
-	AutoPauseDisableIfSubscribers *NullableBool          `protobuf:"bytes,15,opt,name=autoPauseDisableIfSubscribers,proto3" json:"autoPauseDisableIfSubscribers,omitempty"` // do not pause while there are subscribers
-	MinIsr                        *NullableInt32         `protobuf:"bytes,16,opt,name=minIsr,proto3" json:"minIsr,omitempty"`                                               // smallest ISR that commits
-	OptimisticConcurrencyControl  *NullableBool          `protobuf:"bytes,17,opt,name=optimisticConcurrencyControl,proto3" json:"optimisticConcurrencyControl,omitempty"`   // enforce expectedOffset
-	Encryption                    *NullableBool          `protobuf:"bytes,18,opt,name=encryption,proto3" json:"encryption,omitempty"`                                       // encrypt values at rest
-	// Fields from 1001 on are extensions that the original server lacks. Empty = the server's setting.
-	Compression       string         `protobuf:"bytes,1001,opt,name=compression,proto3" json:"compression,omitempty"`             // none, lz4 or zstd
-	SyncPolicy        string         `protobuf:"bytes,1002,opt,name=syncPolicy,proto3" json:"syncPolicy,omitempty"`               // always, interval or never
-	CompactTombstones *NullableBool  `protobuf:"bytes,1003,opt,name=compactTombstones,proto3" json:"compactTombstones,omitempty"` // an empty value deletes its key
-	DedupWindow       *NullableInt64 `protobuf:"bytes,1004,opt,name=dedupWindow,proto3" json:"dedupWindow,omitempty"`             // ms, 0 = off: how long message ids are remembered
-	NatsAcks          *NullableBool  `protobuf:"bytes,1005,opt,name=natsAcks,proto3" json:"natsAcks,omitempty"`                   // plain messages with a reply subject get acks like JetStream's
-	NatsPlain         *NullableBool  `protobuf:"bytes,1006,opt,name=natsPlain,proto3" json:"natsPlain,omitempty"`                 // NATS subscribers get ordinary messages instead of envelopes
-	NatsZeroSuffix    *NullableBool  `protobuf:"bytes,1007,opt,name=natsZeroSuffix,proto3" json:"natsZeroSuffix,omitempty"`       // partition 0 also records <subject>.0
-	NatsCopies        *NullableBool  `protobuf:"bytes,1008,opt,name=natsCopies,proto3" json:"natsCopies,omitempty"`               // false: NATS subscribers do not get what gRPC clients publish
-	Durability        string         `protobuf:"bytes,1009,opt,name=durability,proto3" json:"durability,omitempty"`               // standard or replicated; the latter raises the replicas to 3
-	// More NATS subjects. If `subject` is empty, the first of these takes its place, so that servers that support only
-	// one subject refuse the request instead of ignoring the others.
-	MoreSubjects   []string       `protobuf:"bytes,1010,rep,name=moreSubjects,proto3" json:"moreSubjects,omitempty"`
-	Keyed          *NullableBool  `protobuf:"bytes,1120,opt,name=keyed,proto3" json:"keyed,omitempty"`                   // each key stays in one partition, and is indexed
-	KeyFromSubject *NullableInt32 `protobuf:"bytes,1121,opt,name=keyFromSubject,proto3" json:"keyFromSubject,omitempty"` // the first N tokens of the subject are the key; implies `keyed`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Subject           string                 `protobuf:"bytes,1,opt,name=subject,proto3" json:"subject,omitempty"`                      // NATS subject, wildcards allowed
+	Name              string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`                            // unique in the cluster
+	Group             string                 `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`                          // NATS queue group, empty = none
+	ReplicationFactor int32                  `protobuf:"varint,4,opt,name=replicationFactor,proto3" json:"replicationFactor,omitempty"` // 0 = 1, -1 = every server
+	Partitions        int32                  `protobuf:"varint,5,opt,name=partitions,proto3" json:"partitions,omitempty"`               // 0 = 1
+	// More NATS subjects; an extension. If `subject` is empty, the first of these takes its place, so that the original
+	// server refuses the request instead of ignoring the others.
+	MoreSubjects []string `protobuf:"bytes,1010,rep,name=moreSubjects,proto3" json:"moreSubjects,omitempty"`
+	// Generated by `make proto` from protocol/stream_settings.py: request fields
+	RetentionMaxBytes             *NullableInt64 `protobuf:"bytes,6,opt,name=retentionMaxBytes,proto3" json:"retentionMaxBytes,omitempty"`                          // 0 = no limit
+	RetentionMaxMessages          *NullableInt64 `protobuf:"bytes,7,opt,name=retentionMaxMessages,proto3" json:"retentionMaxMessages,omitempty"`                    // 0 = no limit
+	RetentionMaxAge               *NullableInt64 `protobuf:"bytes,8,opt,name=retentionMaxAge,proto3" json:"retentionMaxAge,omitempty"`                              // ms, 0 = no limit
+	CleanerInterval               *NullableInt64 `protobuf:"bytes,9,opt,name=cleanerInterval,proto3" json:"cleanerInterval,omitempty"`                              // ms
+	SegmentMaxBytes               *NullableInt64 `protobuf:"bytes,10,opt,name=segmentMaxBytes,proto3" json:"segmentMaxBytes,omitempty"`                             // bytes
+	SegmentMaxAge                 *NullableInt64 `protobuf:"bytes,11,opt,name=segmentMaxAge,proto3" json:"segmentMaxAge,omitempty"`                                 // ms, 0 = by size only
+	CompactMaxGoroutines          *NullableInt32 `protobuf:"bytes,12,opt,name=compactMaxGoroutines,proto3" json:"compactMaxGoroutines,omitempty"`                   // parallelism of compaction
+	CompactEnabled                *NullableBool  `protobuf:"bytes,13,opt,name=compactEnabled,proto3" json:"compactEnabled,omitempty"`                               // keep the newest message of each key
+	AutoPauseTime                 *NullableInt64 `protobuf:"bytes,14,opt,name=autoPauseTime,proto3" json:"autoPauseTime,omitempty"`                                 // ms, 0 = never
+	AutoPauseDisableIfSubscribers *NullableBool  `protobuf:"bytes,15,opt,name=autoPauseDisableIfSubscribers,proto3" json:"autoPauseDisableIfSubscribers,omitempty"` // do not pause while there are subscribers
+	MinIsr                        *NullableInt32 `protobuf:"bytes,16,opt,name=minIsr,proto3" json:"minIsr,omitempty"`                                               // smallest ISR that commits
+	OptimisticConcurrencyControl  *NullableBool  `protobuf:"bytes,17,opt,name=optimisticConcurrencyControl,proto3" json:"optimisticConcurrencyControl,omitempty"`   // enforce expectedOffset
+	Encryption                    *NullableBool  `protobuf:"bytes,18,opt,name=encryption,proto3" json:"encryption,omitempty"`                                       // encrypt values at rest
+	Compression                   string         `protobuf:"bytes,1001,opt,name=compression,proto3" json:"compression,omitempty"`                                   // none, lz4 or zstd
+	SyncPolicy                    string         `protobuf:"bytes,1002,opt,name=syncPolicy,proto3" json:"syncPolicy,omitempty"`                                     // always, interval or never
+	CompactTombstones             *NullableBool  `protobuf:"bytes,1003,opt,name=compactTombstones,proto3" json:"compactTombstones,omitempty"`                       // an empty value deletes its key
+	DedupWindow                   *NullableInt64 `protobuf:"bytes,1004,opt,name=dedupWindow,proto3" json:"dedupWindow,omitempty"`                                   // ms, 0 = off: how long message ids are remembered
+	NatsAcks                      *NullableBool  `protobuf:"bytes,1005,opt,name=natsAcks,proto3" json:"natsAcks,omitempty"`                                         // plain messages with a reply subject get acks like JetStream's
+	NatsPlain                     *NullableBool  `protobuf:"bytes,1006,opt,name=natsPlain,proto3" json:"natsPlain,omitempty"`                                       // NATS subscribers get ordinary messages instead of envelopes
+	NatsZeroSuffix                *NullableBool  `protobuf:"bytes,1007,opt,name=natsZeroSuffix,proto3" json:"natsZeroSuffix,omitempty"`                             // partition 0 also records <subject>.0
+	NatsCopies                    *NullableBool  `protobuf:"bytes,1008,opt,name=natsCopies,proto3" json:"natsCopies,omitempty"`                                     // false: NATS subscribers do not get what gRPC clients publish
+	Durability                    string         `protobuf:"bytes,1009,opt,name=durability,proto3" json:"durability,omitempty"`                                     // standard or replicated; the latter raises the replicas to 3
+	Keyed                         *NullableBool  `protobuf:"bytes,1120,opt,name=keyed,proto3" json:"keyed,omitempty"`                                               // each key stays in one partition, and is indexed
+	KeyFromSubject                *NullableInt32 `protobuf:"bytes,1121,opt,name=keyFromSubject,proto3" json:"keyFromSubject,omitempty"`                             // the first N tokens of the subject are the key; implies `keyed`
+	unknownFields                 protoimpl.UnknownFields
+	sizeCache                     protoimpl.SizeCache
 }
 
 func (x *CreateStreamRequest) Reset() {
@@ -810,6 +810,13 @@ func (x *CreateStreamRequest) GetPartitions() int32 {
 		return x.Partitions
 	}
 	return 0
+}
+
+func (x *CreateStreamRequest) GetMoreSubjects() []string {
+	if x != nil {
+		return x.MoreSubjects
+	}
+	return nil
 }
 
 func (x *CreateStreamRequest) GetRetentionMaxBytes() *NullableInt64 {
@@ -966,13 +973,6 @@ func (x *CreateStreamRequest) GetDurability() string {
 	return ""
 }
 
-func (x *CreateStreamRequest) GetMoreSubjects() []string {
-	if x != nil {
-		return x.MoreSubjects
-	}
-	return nil
-}
-
 func (x *CreateStreamRequest) GetKeyed() *NullableBool {
 	if x != nil {
 		return x.Keyed
@@ -990,7 +990,7 @@ func (x *CreateStreamRequest) GetKeyFromSubject() *NullableInt32 {
 type CreateStreamResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Warnings      []string               `protobuf:"bytes,1001,rep,name=warnings,proto3" json:"warnings,omitempty"`      // human-readable; an extension of this server
-	Replicated    bool                   `protobuf:"varint,1002,opt,name=replicated,proto3" json:"replicated,omitempty"` // whether the stream has the durability `replicated`, which older servers ignore
+	Replicated    bool                   `protobuf:"varint,1002,opt,name=replicated,proto3" json:"replicated,omitempty"` // whether the stream has the durability `replicated`; the original ignores it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1404,7 +1404,7 @@ type SubscribeRequest struct {
 	// With reverse: wait until the start is committed, and end after the first message that passes. With keys on a
 	// compacted stream, end without that message if it has expired or is a tombstone.
 	NewestOnly bool `protobuf:"varint,1006,opt,name=newestOnly,proto3" json:"newestOnly,omitempty"`
-	// With resume: read a paused partition to its end and leave it paused. Older servers resume it instead.
+	// With resume: read a paused partition to its end and leave it paused. The original server resumes it instead.
 	KeepPaused bool `protobuf:"varint,1007,opt,name=keepPaused,proto3" json:"keepPaused,omitempty"`
 	// For a copy of a compacted stream. An expired message with a key is sent without its value and with the header
 	// `Nats-TTL: 1ns`, so that it still hides older values. The subscription continues past its stop position as far as
@@ -3279,9 +3279,8 @@ type FetchKeyRequest struct {
 	Stream string                 `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
 	Key    []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// Return only the newest message, or none if it deletes its key in a compacted stream.
-	NewestOnly bool  `protobuf:"varint,3,opt,name=newestOnly,proto3" json:"newestOnly,omitempty"`
-	Before     int64 `protobuf:"varint,4,opt,name=before,proto3" json:"before,omitempty"` // only messages below this offset; 0 = up to the newest
-	// Version 0.5 ignores the following fields.
+	NewestOnly    bool   `protobuf:"varint,3,opt,name=newestOnly,proto3" json:"newestOnly,omitempty"`
+	Before        int64  `protobuf:"varint,4,opt,name=before,proto3" json:"before,omitempty"`           // only messages below this offset; 0 = up to the newest
 	StartOffset   int64  `protobuf:"varint,5,opt,name=startOffset,proto3" json:"startOffset,omitempty"` // only messages from this offset on
 	Limit         uint32 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`             // at most this many messages; 0 = as many as fit
 	OldestFirst   bool   `protobuf:"varint,7,opt,name=oldestFirst,proto3" json:"oldestFirst,omitempty"`
@@ -5916,7 +5915,8 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\x11replicationFactor\x18\x04 \x01(\x05R\x11replicationFactor\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x05 \x01(\x05R\n" +
-	"partitions\x12K\n" +
+	"partitions\x12#\n" +
+	"\fmoreSubjects\x18\xf2\a \x03(\tR\fmoreSubjects\x12K\n" +
 	"\x11retentionMaxBytes\x18\x06 \x01(\v2\x1d.liftbridge.sdk.NullableInt64R\x11retentionMaxBytes\x12Q\n" +
 	"\x14retentionMaxMessages\x18\a \x01(\v2\x1d.liftbridge.sdk.NullableInt64R\x14retentionMaxMessages\x12G\n" +
 	"\x0fretentionMaxAge\x18\b \x01(\v2\x1d.liftbridge.sdk.NullableInt64R\x0fretentionMaxAge\x12G\n" +
@@ -5947,8 +5947,7 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"natsCopies\x12\x1f\n" +
 	"\n" +
 	"durability\x18\xf1\a \x01(\tR\n" +
-	"durability\x12#\n" +
-	"\fmoreSubjects\x18\xf2\a \x03(\tR\fmoreSubjects\x123\n" +
+	"durability\x123\n" +
 	"\x05keyed\x18\xe0\b \x01(\v2\x1c.liftbridge.sdk.NullableBoolR\x05keyed\x12F\n" +
 	"\x0ekeyFromSubject\x18\xe1\b \x01(\v2\x1d.liftbridge.sdk.NullableInt32R\x0ekeyFromSubject\"T\n" +
 	"\x14CreateStreamResponse\x12\x1b\n" +

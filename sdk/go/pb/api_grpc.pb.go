@@ -94,7 +94,7 @@ type APIClient interface {
 	PublishBatches(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PublishBatchRequest, PublishBatchResponse], error)
 	// Like Subscribe, with many messages in each response. A response never waits for more messages.
 	SubscribeBatches(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordBatch], error)
-	// Read as a member of a consumer group, through any server. Servers before 0.7.0 answer UNIMPLEMENTED. Handle the
+	// Read as a member of a consumer group, through any server. The original server answers UNIMPLEMENTED. Handle the
 	// responses in order, and commit each. To leave, close your side and wait for the end of the call.
 	Consume(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ConsumeRequest, ConsumeResponse], error)
 }
@@ -390,7 +390,7 @@ type APIServer interface {
 	PublishBatches(grpc.BidiStreamingServer[PublishBatchRequest, PublishBatchResponse]) error
 	// Like Subscribe, with many messages in each response. A response never waits for more messages.
 	SubscribeBatches(*SubscribeRequest, grpc.ServerStreamingServer[RecordBatch]) error
-	// Read as a member of a consumer group, through any server. Servers before 0.7.0 answer UNIMPLEMENTED. Handle the
+	// Read as a member of a consumer group, through any server. The original server answers UNIMPLEMENTED. Handle the
 	// responses in order, and commit each. To leave, close your side and wait for the end of the call.
 	Consume(grpc.BidiStreamingServer[ConsumeRequest, ConsumeResponse]) error
 	mustEmbedUnimplementedAPIServer()

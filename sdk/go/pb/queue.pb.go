@@ -313,7 +313,7 @@ type Open struct {
 	// If this call creates the queue in the partition: leave out the messages that are stored already.
 	NewOnly bool `protobuf:"varint,10,opt,name=new_only,json=newOnly,proto3" json:"new_only,omitempty"`
 	// Make the queue ordered, for all its workers and until it is deleted: the jobs of each key then run one at a time, in
-	// offset order. Servers before 0.6 do not know this field, so check `Opened.ordered`.
+	// offset order.
 	Ordered bool `protobuf:"varint,11,opt,name=ordered,proto3" json:"ordered,omitempty"`
 	// Optional: larger in each new call of this `worker`. An abandoned call that arrives late is then refused with ABORTED.
 	// Otherwise it would replace the current call, and the jobs that are not in its `working` would go to other workers.

@@ -78,12 +78,13 @@ class NullableBool(_message.Message):
     def __init__(self, value: bool = ...) -> None: ...
 
 class CreateStreamRequest(_message.Message):
-    __slots__ = ("subject", "name", "group", "replicationFactor", "partitions", "retentionMaxBytes", "retentionMaxMessages", "retentionMaxAge", "cleanerInterval", "segmentMaxBytes", "segmentMaxAge", "compactMaxGoroutines", "compactEnabled", "autoPauseTime", "autoPauseDisableIfSubscribers", "minIsr", "optimisticConcurrencyControl", "encryption", "compression", "syncPolicy", "compactTombstones", "dedupWindow", "natsAcks", "natsPlain", "natsZeroSuffix", "natsCopies", "durability", "moreSubjects", "keyed", "keyFromSubject")
+    __slots__ = ("subject", "name", "group", "replicationFactor", "partitions", "moreSubjects", "retentionMaxBytes", "retentionMaxMessages", "retentionMaxAge", "cleanerInterval", "segmentMaxBytes", "segmentMaxAge", "compactMaxGoroutines", "compactEnabled", "autoPauseTime", "autoPauseDisableIfSubscribers", "minIsr", "optimisticConcurrencyControl", "encryption", "compression", "syncPolicy", "compactTombstones", "dedupWindow", "natsAcks", "natsPlain", "natsZeroSuffix", "natsCopies", "durability", "keyed", "keyFromSubject")
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     REPLICATIONFACTOR_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    MORESUBJECTS_FIELD_NUMBER: _ClassVar[int]
     RETENTIONMAXBYTES_FIELD_NUMBER: _ClassVar[int]
     RETENTIONMAXMESSAGES_FIELD_NUMBER: _ClassVar[int]
     RETENTIONMAXAGE_FIELD_NUMBER: _ClassVar[int]
@@ -106,7 +107,6 @@ class CreateStreamRequest(_message.Message):
     NATSZEROSUFFIX_FIELD_NUMBER: _ClassVar[int]
     NATSCOPIES_FIELD_NUMBER: _ClassVar[int]
     DURABILITY_FIELD_NUMBER: _ClassVar[int]
-    MORESUBJECTS_FIELD_NUMBER: _ClassVar[int]
     KEYED_FIELD_NUMBER: _ClassVar[int]
     KEYFROMSUBJECT_FIELD_NUMBER: _ClassVar[int]
     subject: str
@@ -114,6 +114,7 @@ class CreateStreamRequest(_message.Message):
     group: str
     replicationFactor: int
     partitions: int
+    moreSubjects: _containers.RepeatedScalarFieldContainer[str]
     retentionMaxBytes: NullableInt64
     retentionMaxMessages: NullableInt64
     retentionMaxAge: NullableInt64
@@ -136,10 +137,9 @@ class CreateStreamRequest(_message.Message):
     natsZeroSuffix: NullableBool
     natsCopies: NullableBool
     durability: str
-    moreSubjects: _containers.RepeatedScalarFieldContainer[str]
     keyed: NullableBool
     keyFromSubject: NullableInt32
-    def __init__(self, subject: _Optional[str] = ..., name: _Optional[str] = ..., group: _Optional[str] = ..., replicationFactor: _Optional[int] = ..., partitions: _Optional[int] = ..., retentionMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxMessages: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., cleanerInterval: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., compactMaxGoroutines: _Optional[_Union[NullableInt32, _Mapping]] = ..., compactEnabled: _Optional[_Union[NullableBool, _Mapping]] = ..., autoPauseTime: _Optional[_Union[NullableInt64, _Mapping]] = ..., autoPauseDisableIfSubscribers: _Optional[_Union[NullableBool, _Mapping]] = ..., minIsr: _Optional[_Union[NullableInt32, _Mapping]] = ..., optimisticConcurrencyControl: _Optional[_Union[NullableBool, _Mapping]] = ..., encryption: _Optional[_Union[NullableBool, _Mapping]] = ..., compression: _Optional[str] = ..., syncPolicy: _Optional[str] = ..., compactTombstones: _Optional[_Union[NullableBool, _Mapping]] = ..., dedupWindow: _Optional[_Union[NullableInt64, _Mapping]] = ..., natsAcks: _Optional[_Union[NullableBool, _Mapping]] = ..., natsPlain: _Optional[_Union[NullableBool, _Mapping]] = ..., natsZeroSuffix: _Optional[_Union[NullableBool, _Mapping]] = ..., natsCopies: _Optional[_Union[NullableBool, _Mapping]] = ..., durability: _Optional[str] = ..., moreSubjects: _Optional[_Iterable[str]] = ..., keyed: _Optional[_Union[NullableBool, _Mapping]] = ..., keyFromSubject: _Optional[_Union[NullableInt32, _Mapping]] = ...) -> None: ...
+    def __init__(self, subject: _Optional[str] = ..., name: _Optional[str] = ..., group: _Optional[str] = ..., replicationFactor: _Optional[int] = ..., partitions: _Optional[int] = ..., moreSubjects: _Optional[_Iterable[str]] = ..., retentionMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxMessages: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., cleanerInterval: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., compactMaxGoroutines: _Optional[_Union[NullableInt32, _Mapping]] = ..., compactEnabled: _Optional[_Union[NullableBool, _Mapping]] = ..., autoPauseTime: _Optional[_Union[NullableInt64, _Mapping]] = ..., autoPauseDisableIfSubscribers: _Optional[_Union[NullableBool, _Mapping]] = ..., minIsr: _Optional[_Union[NullableInt32, _Mapping]] = ..., optimisticConcurrencyControl: _Optional[_Union[NullableBool, _Mapping]] = ..., encryption: _Optional[_Union[NullableBool, _Mapping]] = ..., compression: _Optional[str] = ..., syncPolicy: _Optional[str] = ..., compactTombstones: _Optional[_Union[NullableBool, _Mapping]] = ..., dedupWindow: _Optional[_Union[NullableInt64, _Mapping]] = ..., natsAcks: _Optional[_Union[NullableBool, _Mapping]] = ..., natsPlain: _Optional[_Union[NullableBool, _Mapping]] = ..., natsZeroSuffix: _Optional[_Union[NullableBool, _Mapping]] = ..., natsCopies: _Optional[_Union[NullableBool, _Mapping]] = ..., durability: _Optional[str] = ..., keyed: _Optional[_Union[NullableBool, _Mapping]] = ..., keyFromSubject: _Optional[_Union[NullableInt32, _Mapping]] = ...) -> None: ...
 
 class CreateStreamResponse(_message.Message):
     __slots__ = ("warnings", "replicated")

@@ -472,7 +472,7 @@ class ReplacedMessages(_message.Message):
     def __init__(self, cause: _Optional[str] = ..., after: _Optional[int] = ..., before: _Optional[int] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
-    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age", "cleaner_interval", "segment_max_bytes", "segment_max_age", "compact_enabled", "compact_tombstones", "compact_max_goroutines", "auto_pause_time", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "compression", "sync_policy", "encryption", "dedup_window", "nats_acks", "nats_plain", "nats_zero_suffix", "nats_copies", "keyed", "key_from_subject", "durability", "own")
+    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age", "cleaner_interval", "segment_max_bytes", "segment_max_age", "compact_enabled", "compact_tombstones", "compact_max_goroutines", "auto_pause_time", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "dedup_window", "nats_acks", "nats_plain", "nats_copies", "nats_zero_suffix", "keyed", "key_from_subject", "encryption", "compression", "sync_policy", "durability", "own")
     RETENTION_MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_AGE_FIELD_NUMBER: _ClassVar[int]
@@ -486,16 +486,16 @@ class StreamSettings(_message.Message):
     AUTO_PAUSE_DISABLE_IF_SUBSCRIBERS_FIELD_NUMBER: _ClassVar[int]
     MIN_ISR_FIELD_NUMBER: _ClassVar[int]
     OPTIMISTIC_CONCURRENCY_CONTROL_FIELD_NUMBER: _ClassVar[int]
-    COMPRESSION_FIELD_NUMBER: _ClassVar[int]
-    SYNC_POLICY_FIELD_NUMBER: _ClassVar[int]
-    ENCRYPTION_FIELD_NUMBER: _ClassVar[int]
     DEDUP_WINDOW_FIELD_NUMBER: _ClassVar[int]
     NATS_ACKS_FIELD_NUMBER: _ClassVar[int]
     NATS_PLAIN_FIELD_NUMBER: _ClassVar[int]
-    NATS_ZERO_SUFFIX_FIELD_NUMBER: _ClassVar[int]
     NATS_COPIES_FIELD_NUMBER: _ClassVar[int]
+    NATS_ZERO_SUFFIX_FIELD_NUMBER: _ClassVar[int]
     KEYED_FIELD_NUMBER: _ClassVar[int]
     KEY_FROM_SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    ENCRYPTION_FIELD_NUMBER: _ClassVar[int]
+    COMPRESSION_FIELD_NUMBER: _ClassVar[int]
+    SYNC_POLICY_FIELD_NUMBER: _ClassVar[int]
     DURABILITY_FIELD_NUMBER: _ClassVar[int]
     OWN_FIELD_NUMBER: _ClassVar[int]
     retention_max_bytes: int
@@ -511,19 +511,19 @@ class StreamSettings(_message.Message):
     auto_pause_disable_if_subscribers: bool
     min_isr: int
     optimistic_concurrency_control: bool
-    compression: str
-    sync_policy: str
-    encryption: bool
     dedup_window: int
     nats_acks: bool
     nats_plain: bool
-    nats_zero_suffix: bool
     nats_copies: bool
+    nats_zero_suffix: bool
     keyed: bool
     key_from_subject: int
+    encryption: bool
+    compression: str
+    sync_policy: str
     durability: str
     own: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age: _Optional[int] = ..., cleaner_interval: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age: _Optional[int] = ..., compact_enabled: bool = ..., compact_tombstones: bool = ..., compact_max_goroutines: _Optional[int] = ..., auto_pause_time: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., encryption: bool = ..., dedup_window: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_zero_suffix: bool = ..., nats_copies: bool = ..., keyed: bool = ..., key_from_subject: _Optional[int] = ..., durability: _Optional[str] = ..., own: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age: _Optional[int] = ..., cleaner_interval: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age: _Optional[int] = ..., compact_enabled: bool = ..., compact_tombstones: bool = ..., compact_max_goroutines: _Optional[int] = ..., auto_pause_time: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., dedup_window: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_copies: bool = ..., nats_zero_suffix: bool = ..., keyed: bool = ..., key_from_subject: _Optional[int] = ..., encryption: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., durability: _Optional[str] = ..., own: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class EditStreamRequest(_message.Message):
     __slots__ = ("stream", "settings", "reset", "add_subjects", "remove_subjects")

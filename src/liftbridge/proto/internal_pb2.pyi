@@ -107,7 +107,7 @@ class Operation(_message.Message):
     def __init__(self, version: _Optional[int] = ..., kind: _Optional[_Union[OperationKind, str]] = ..., body: _Optional[bytes] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
-    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age_ms", "cleaner_interval_ms", "segment_max_bytes", "segment_max_age_ms", "compact_max_goroutines", "compact_enabled", "auto_pause_time_ms", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "encryption", "compression", "sync_policy", "compact_tombstones", "dedup_window_ms", "nats_acks", "nats_plain", "nats_zero_suffix", "nats_copies", "keyed", "key_from_subject", "durability")
+    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age_ms", "cleaner_interval_ms", "segment_max_bytes", "segment_max_age_ms", "compact_max_goroutines", "compact_enabled", "auto_pause_time_ms", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "encryption", "compression", "sync_policy", "compact_tombstones", "dedup_window_ms", "nats_acks", "nats_plain", "nats_zero_suffix", "nats_copies", "durability", "keyed", "key_from_subject")
     RETENTION_MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_AGE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -129,9 +129,9 @@ class StreamSettings(_message.Message):
     NATS_PLAIN_FIELD_NUMBER: _ClassVar[int]
     NATS_ZERO_SUFFIX_FIELD_NUMBER: _ClassVar[int]
     NATS_COPIES_FIELD_NUMBER: _ClassVar[int]
+    DURABILITY_FIELD_NUMBER: _ClassVar[int]
     KEYED_FIELD_NUMBER: _ClassVar[int]
     KEY_FROM_SUBJECT_FIELD_NUMBER: _ClassVar[int]
-    DURABILITY_FIELD_NUMBER: _ClassVar[int]
     retention_max_bytes: int
     retention_max_messages: int
     retention_max_age_ms: int
@@ -153,10 +153,10 @@ class StreamSettings(_message.Message):
     nats_plain: bool
     nats_zero_suffix: bool
     nats_copies: bool
+    durability: str
     keyed: bool
     key_from_subject: int
-    durability: str
-    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age_ms: _Optional[int] = ..., cleaner_interval_ms: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age_ms: _Optional[int] = ..., compact_max_goroutines: _Optional[int] = ..., compact_enabled: bool = ..., auto_pause_time_ms: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., encryption: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., compact_tombstones: bool = ..., dedup_window_ms: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_zero_suffix: bool = ..., nats_copies: bool = ..., keyed: bool = ..., key_from_subject: _Optional[int] = ..., durability: _Optional[str] = ...) -> None: ...
+    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age_ms: _Optional[int] = ..., cleaner_interval_ms: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age_ms: _Optional[int] = ..., compact_max_goroutines: _Optional[int] = ..., compact_enabled: bool = ..., auto_pause_time_ms: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., encryption: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., compact_tombstones: bool = ..., dedup_window_ms: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_zero_suffix: bool = ..., nats_copies: bool = ..., durability: _Optional[str] = ..., keyed: bool = ..., key_from_subject: _Optional[int] = ...) -> None: ...
 
 class Placement(_message.Message):
     __slots__ = ("replicas", "leader")
@@ -1651,9 +1651,8 @@ class RecordGaps(_message.Message):
     def __init__(self, changes: _Optional[_Iterable[_Union[RecordGaps.Change, _Mapping]]] = ...) -> None: ...
 
 class ReadRange(_message.Message):
-    __slots__ = ("partition", "leader_epoch", "first", "next", "skip", "epochs", "same_epochs_only", "unclean_epoch", "max_bytes")
+    __slots__ = ("partition", "first", "next", "skip", "epochs", "same_epochs_only", "unclean_epoch", "max_bytes")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
-    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     FIRST_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
     SKIP_FIELD_NUMBER: _ClassVar[int]
@@ -1662,7 +1661,6 @@ class ReadRange(_message.Message):
     UNCLEAN_EPOCH_FIELD_NUMBER: _ClassVar[int]
     MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
     partition: ReplicaId
-    leader_epoch: int
     first: int
     next: int
     skip: int
@@ -1670,7 +1668,7 @@ class ReadRange(_message.Message):
     same_epochs_only: bool
     unclean_epoch: int
     max_bytes: int
-    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., leader_epoch: _Optional[int] = ..., first: _Optional[int] = ..., next: _Optional[int] = ..., skip: _Optional[int] = ..., epochs: _Optional[_Iterable[_Union[EpochEnd, _Mapping]]] = ..., same_epochs_only: bool = ..., unclean_epoch: _Optional[int] = ..., max_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, partition: _Optional[_Union[ReplicaId, _Mapping]] = ..., first: _Optional[int] = ..., next: _Optional[int] = ..., skip: _Optional[int] = ..., epochs: _Optional[_Iterable[_Union[EpochEnd, _Mapping]]] = ..., same_epochs_only: bool = ..., unclean_epoch: _Optional[int] = ..., max_bytes: _Optional[int] = ...) -> None: ...
 
 class EpochEnd(_message.Message):
     __slots__ = ("epoch", "end")

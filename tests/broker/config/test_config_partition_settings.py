@@ -66,7 +66,8 @@ async def test_stream_override_leaves_other_settings(resolve):
     changed = resolve({}, sync_policy="never", compression="lz4", encryption=True)
     log = dataclasses.replace(plain.log, compression="lz4", encryption=True)
     own = ("encryption", "compression", "sync_policy")
-    assert changed == dataclasses.replace(plain, sync_policy="never", log=log, own=own)
+    streams = dataclasses.replace(plain.streams, sync_policy="never", compression="lz4", encryption=True)
+    assert changed == dataclasses.replace(plain, streams=streams, sync_policy="never", log=log, own=own)
 
 
 @pytest.mark.parametrize(("subject", "expected"), [("shop.>", True), (">", False), ("*.created", False)])

@@ -2,6 +2,7 @@
 
 import inspect
 import typing
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -9,11 +10,11 @@ from metadata_cases import create
 
 from liftbridge import client
 from liftbridge.broker.config import load
-from liftbridge.broker.config.partition_settings import partition_settings
+from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
 from liftbridge.broker.stream_info.settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import api_pb2, cluster_pb2, internal_pb2
-from liftbridge.protocol.stream_settings import FIELDS, SETTINGS
+from liftbridge.protocol.stream_settings import CONFIGURABLE, FIELDS, SETTINGS
 
 TYPES = {"size": int, "number": int, "duration": timedelta, "switch": bool, "word": str}
 
@@ -53,6 +54,19 @@ def test_requested_settings_are_reported_unchanged():
     found = settings_in_effect(stream, partition_settings(load(None, {}, {}), stream))
     assert {name: getattr(found, name) for name in values} == values
     assert set(found.own) == set(values)
+
+
+@pytest.mark.parametrize("setting", CONFIGURABLE, ids=lambda each: each.name)
+def test_stream_without_an_override_reports_the_configured_value(setting):
+    written, expected = {"duration": ("77s", 77_000), "switch": ("true", True)}.get(setting.kind, ("77", 77))
+    if setting.words:
+        written = expected = list(setting.words)[-1]
+    flags = {f"streams.{setting.config_field.replace('_', '.')}": written}
+    config = load(None, flags, {"LIFTBRIDGE_ENCRYPTION_KEY": "sixteen bytes ok"})
+    stored = replace(stored_defaults(config.streams), retention_max_age_ms=None)
+    stream = ClusterState().apply(1, create(settings=stored))
+    found = settings_in_effect(stream, partition_settings(config, stream))
+    assert (getattr(found, setting.name), found.own) == (expected, [])
 
 
 def test_minus_one_is_no_limit():

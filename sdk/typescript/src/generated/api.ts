@@ -78,6 +78,7 @@ export interface CreateStreamRequest {
   group: string;
   replicationFactor: number;
   partitions: number;
+  moreSubjects: string[];
   retentionMaxBytes: NullableInt64 | undefined;
   retentionMaxMessages: NullableInt64 | undefined;
   retentionMaxAge: NullableInt64 | undefined;
@@ -100,7 +101,6 @@ export interface CreateStreamRequest {
   natsZeroSuffix: NullableBool | undefined;
   natsCopies: NullableBool | undefined;
   durability: string;
-  moreSubjects: string[];
   keyed: NullableBool | undefined;
   keyFromSubject: NullableInt32 | undefined;
 }
@@ -873,6 +873,7 @@ function createBaseCreateStreamRequest(): CreateStreamRequest {
     group: "",
     replicationFactor: 0,
     partitions: 0,
+    moreSubjects: [],
     retentionMaxBytes: undefined,
     retentionMaxMessages: undefined,
     retentionMaxAge: undefined,
@@ -895,7 +896,6 @@ function createBaseCreateStreamRequest(): CreateStreamRequest {
     natsZeroSuffix: undefined,
     natsCopies: undefined,
     durability: "",
-    moreSubjects: [],
     keyed: undefined,
     keyFromSubject: undefined,
   };
@@ -917,6 +917,9 @@ export const CreateStreamRequest: MessageFns<CreateStreamRequest> = {
     }
     if (message.partitions !== 0) {
       writer.uint32(40).int32(message.partitions);
+    }
+    for (const v of message.moreSubjects) {
+      writer.uint32(8082).string(v!);
     }
     if (message.retentionMaxBytes !== undefined) {
       NullableInt64.encode(message.retentionMaxBytes, writer.uint32(50).fork()).join();
@@ -984,9 +987,6 @@ export const CreateStreamRequest: MessageFns<CreateStreamRequest> = {
     if (message.durability !== "") {
       writer.uint32(8074).string(message.durability);
     }
-    for (const v of message.moreSubjects) {
-      writer.uint32(8082).string(v!);
-    }
     if (message.keyed !== undefined) {
       NullableBool.encode(message.keyed, writer.uint32(8962).fork()).join();
     }
@@ -1047,6 +1047,14 @@ export const CreateStreamRequest: MessageFns<CreateStreamRequest> = {
             }
 
             message.partitions = reader.int32();
+            continue;
+          }
+          case 1010: {
+            if (tag !== 8082) {
+              break;
+            }
+
+            message.moreSubjects.push(reader.string());
             continue;
           }
           case 6: {
@@ -1225,14 +1233,6 @@ export const CreateStreamRequest: MessageFns<CreateStreamRequest> = {
             message.durability = reader.string();
             continue;
           }
-          case 1010: {
-            if (tag !== 8082) {
-              break;
-            }
-
-            message.moreSubjects.push(reader.string());
-            continue;
-          }
           case 1120: {
             if (tag !== 8962) {
               break;
@@ -1271,6 +1271,7 @@ export const CreateStreamRequest: MessageFns<CreateStreamRequest> = {
     message.group = object.group ?? "";
     message.replicationFactor = object.replicationFactor ?? 0;
     message.partitions = object.partitions ?? 0;
+    message.moreSubjects = object.moreSubjects?.map((e) => e) || [];
     message.retentionMaxBytes = (object.retentionMaxBytes !== undefined && object.retentionMaxBytes !== null)
       ? NullableInt64.fromPartial(object.retentionMaxBytes)
       : undefined;
@@ -1333,7 +1334,6 @@ export const CreateStreamRequest: MessageFns<CreateStreamRequest> = {
       ? NullableBool.fromPartial(object.natsCopies)
       : undefined;
     message.durability = object.durability ?? "";
-    message.moreSubjects = object.moreSubjects?.map((e) => e) || [];
     message.keyed = (object.keyed !== undefined && object.keyed !== null)
       ? NullableBool.fromPartial(object.keyed)
       : undefined;

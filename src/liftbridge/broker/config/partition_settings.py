@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import lru_cache
 
 from liftbridge.broker.config.keys import ServerConfig, StreamsConfig
 from liftbridge.core.metadata.model import DurabilitySettings, StreamRecord, StreamSettings
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, records_requests
 from liftbridge.log import LogOptions
 from liftbridge.log.options import MAX_SEGMENT_BYTES
-from liftbridge.protocol.stream_settings import FORMER_MAX_AGE, REPLICATED
+from liftbridge.protocol.stream_settings import CONFIGURABLE, FIELDS, FORMER_MAX_AGE, REPLICATED
 from liftbridge.util.quantities import INT64_MAX, MILLISECOND, SECOND
+
+# Most streams have the same settings as many others, and a section takes more than a kilobyte.
+_shared_section = lru_cache(maxsize=256)(StreamsConfig)
 
 
 @dataclass(frozen=True)
@@ -20,6 +24,7 @@ class PartitionSettings:
     """The effective settings of a partition. Times are nanoseconds.
 
     Attributes:
+        streams: the server's section `streams`, in which each stream setting has its effective value.
         sync_policy: always, interval or never.
         compact_partitions: how many partitions of the stream may be compacted at the same time.
         auto_pause_time: the idle time after which the partition is paused. 0 turns this off.
@@ -27,6 +32,7 @@ class PartitionSettings:
         excluded_subjects: messages whose subject has this prefix are not recorded. Empty for none.
     """
 
+    streams: StreamsConfig
     log: LogOptions
     sync_policy: str
     sync_interval: int
@@ -47,36 +53,63 @@ class PartitionSettings:
 
 def partition_settings(config: ServerConfig, stream: StreamRecord) -> PartitionSettings:
     """Apply the overrides of a stream to the settings of the server."""
-    own = stream.settings
-    server = config.streams
-    reserved = stream.name in RESERVED_NAMES
-    check_offsets = own.optimistic_concurrency_control
-    if check_offsets is None:
-        check_offsets = server.concurrency_control and not reserved
+    streams = _with_overrides(config, stream)
     wildcard_first = any(subject[:1] in ("*", ">") for subject in stream.subjects)
     return PartitionSettings(
-        log=_log_options(server, stream),
-        sync_policy=own.sync_policy or server.sync_policy,
-        sync_interval=server.sync_interval,
-        sync_bytes=server.sync_bytes,
+        streams=streams,
+        log=_log_options(streams, stream),
+        sync_policy=streams.sync_policy,
+        sync_interval=streams.sync_interval,
+        sync_bytes=streams.sync_bytes,
         batch_max_messages=config.batch.max_messages,
         batch_max_time=config.batch.max_time,
-        cleaner_interval=_cleaner_interval(server, own),
+        cleaner_interval=streams.cleaner_interval,
         max_message_bytes=config.clustering.replication_max_bytes,
-        check_offsets=check_offsets,
-        nats_acks=has_nats_acks(config, stream),
-        compact_partitions=own.compact_max_goroutines or server.compact_max_goroutines,
-        auto_pause_time=_auto_pause_time(config, stream),
-        auto_pause_disable_if_subscribers=(
-            server.auto_pause_disable_if_subscribers
-            if own.auto_pause_disable_if_subscribers is None
-            else own.auto_pause_disable_if_subscribers
-        ),
+        check_offsets=streams.concurrency_control,
+        nats_acks=streams.nats_acks,
+        compact_partitions=streams.compact_max_goroutines,
+        auto_pause_time=streams.auto_pause_time,
+        auto_pause_disable_if_subscribers=streams.auto_pause_disable_if_subscribers,
         # A subject with a leading wildcard also matches the servers' internal messages, so exclude them.
         excluded_subjects=f"{config.clustering.namespace}." if wildcard_first else "",
         namespace=config.clustering.namespace,
-        own=_own(server, own),
+        own=_own(config.streams, stream.settings),
     )
+
+
+def _with_overrides(config: ServerConfig, stream: StreamRecord) -> StreamsConfig:
+    """Return the server's section `streams` with the effective settings of a stream.
+
+    A setting has the stream's value if there is one, and otherwise the server's. Only the exceptions to this
+    rule are named here.
+    """
+    own = stream.settings
+    server = config.streams
+    values = dict(vars(server))
+    if stream.name in RESERVED_NAMES:
+        # `__activity` grows by itself, so it has an age limit by default.
+        age = FORMER_MAX_AGE if server.retention_max_age is None else server.retention_max_age
+        values.update(retention_max_age=age, concurrency_control=False, auto_pause_time=0)
+    if own.is_keyed:
+        values.update(retention_max_age=0)
+    for setting in CONFIGURABLE:
+        if (value := getattr(own, setting.field)) is not None:
+            values[setting.config_field] = value * MILLISECOND if setting.kind == "duration" else value
+    values.update(
+        retention_max_age=values["retention_max_age"] or 0,
+        cleaner_interval=_cleaner_interval(server, own),
+        segment_max_bytes=min(values["segment_max_bytes"] or 1 << 30, MAX_SEGMENT_BYTES),
+        segment_max_age=_segment_max_age(values["segment_max_age"], own),
+        compact_max_goroutines=own.compact_max_goroutines or server.compact_max_goroutines,
+        nats_acks=has_nats_acks(config, stream),
+        # These two do not follow the server, because a stream stores their defaults (`stored_defaults`).
+        dedup_window=min((own.dedup_window_ms or 0) * MILLISECOND, INT64_MAX),
+        durability=own.durability or REPLICATED,
+    )
+    if stream.name == CURSORS_STREAM:
+        # This is the only internal stream that may be paused. A message without a value deletes its cursor.
+        values.update(auto_pause_time=config.cursors.stream_auto_pause_time, compact_tombstones=True)
+    return _shared_section(**values)
 
 
 def has_nats_acks(config: ServerConfig, stream: StreamRecord) -> bool:
@@ -109,39 +142,26 @@ def stored_defaults(server: StreamsConfig) -> StreamSettings:
 
 def _own(server: StreamsConfig, own: StreamSettings) -> Collection[str]:
     """Return the names of the settings that a user chose for a stream, as opposed to copied defaults."""
-    defaults = replace(stored_defaults(server), retention_max_age_ms=None)
-    return tuple(name for name, value in own.given().items() if value != getattr(defaults, name))
+    defaults = stored_defaults(server)
+    return tuple(
+        name
+        for name, value in own.given().items()
+        if name == "retention_max_age_ms" or value != getattr(defaults, name)
+    )
 
 
 def in_effect(stream: StreamRecord, settings: PartitionSettings) -> StreamSettings:
     """Express the effective settings of a partition as complete `StreamSettings`."""
-    log = settings.log
-    return StreamSettings(
-        retention_max_bytes=log.retention_max_bytes,
-        retention_max_messages=log.retention_max_messages,
-        retention_max_age_ms=log.retention_max_age_ns // MILLISECOND,
-        cleaner_interval_ms=settings.cleaner_interval // MILLISECOND,
-        segment_max_bytes=log.segment_max_bytes,
-        segment_max_age_ms=log.segment_max_age_ns // MILLISECOND,
-        compact_max_goroutines=settings.compact_partitions,
-        compact_enabled=log.compact,
-        compact_tombstones=log.tombstones,
-        auto_pause_time_ms=settings.auto_pause_time // MILLISECOND,
-        auto_pause_disable_if_subscribers=settings.auto_pause_disable_if_subscribers,
-        min_isr=stream.guarantees.min_isr_of(stream.fewest_replicas if stream.partitions else 1),
-        optimistic_concurrency_control=settings.check_offsets,
-        encryption=log.encryption,
-        dedup_window_ms=log.dedup_window_ns // MILLISECOND,
-        nats_acks=settings.nats_acks,
-        nats_plain=bool(stream.settings.nats_plain),
-        nats_copies=stream.settings.nats_copies is not False,
-        nats_zero_suffix=bool(stream.settings.nats_zero_suffix),
-        keyed=stream.settings.is_keyed,
-        key_from_subject=stream.settings.key_from_subject or 0,
-        compression=log.compression,
-        sync_policy=settings.sync_policy,
-        durability=stream.settings.durability or REPLICATED,
-    )
+    inherited = {}
+    for name, setting in FIELDS.items():
+        value = getattr(settings.streams, setting.config_field) if setting.description else setting.default
+        inherited[name] = value // MILLISECOND if setting.kind == "duration" else value
+    # `settings.streams` has the overrides of all settings with a configuration key already.
+    own = {name: value for name, value in stream.settings.given().items() if not FIELDS[name].description}
+    values = inherited | own
+    values["min_isr"] = stream.guarantees.min_isr_of(stream.fewest_replicas if stream.partitions else 1)
+    values["keyed"] = stream.settings.is_keyed
+    return StreamSettings(**values)
 
 
 def complete_settings(
@@ -162,20 +182,6 @@ def complete_settings(
     return in_effect(stream, partition_settings(config, stream))
 
 
-def _auto_pause_time(config: ServerConfig, stream: StreamRecord) -> int:
-    if stream.name == CURSORS_STREAM:
-        return config.cursors.stream_auto_pause_time
-    # The cursors stream is the only internal stream that may be paused.
-    of_server = 0 if stream.name in RESERVED_NAMES else config.streams.auto_pause_time
-    return _time(stream.settings.auto_pause_time_ms, of_server)
-
-
-def _has_tombstones(server: StreamsConfig, stream: StreamRecord) -> bool:
-    """Whether a message without a value deletes its key. Cursors are deleted that way."""
-    own = stream.settings.compact_tombstones
-    return stream.name == CURSORS_STREAM or (server.compact_tombstones if own is None else own)
-
-
 def _cleaner_interval(server: StreamsConfig, own: StreamSettings) -> int:
     """Return the interval between retention checks of a stream.
 
@@ -190,56 +196,35 @@ def _cleaner_interval(server: StreamsConfig, own: StreamSettings) -> int:
     return interval
 
 
-def _segment_max_age(server: StreamsConfig, own: StreamSettings) -> int:
-    """Return the age at which a segment is rolled.
+def _segment_max_age(age: int, own: StreamSettings) -> int:
+    """Return the age at which a segment is rolled, given the age that the stream or the server has set.
 
     Retention removes whole segments, so a segment must not span more than the stream's retention time.
     """
     if own.segment_max_age_ms is None and own.retention_max_age_ms:
         retention = own.retention_max_age_ms * MILLISECOND
-        return min(server.segment_max_age or retention, retention)
-    return _time(own.segment_max_age_ms, server.segment_max_age)
+        return min(age or retention, retention)
+    return age
 
 
-def _max_age(server: StreamsConfig, stream: StreamRecord) -> int:
-    """Return the age limit of a stream. `__activity` grows by itself, so it has one by default."""
-    default = server.retention_max_age
-    if default is None:
-        default = FORMER_MAX_AGE if stream.name in RESERVED_NAMES else 0
-    return _time(stream.settings.retention_max_age_ms, 0 if stream.settings.is_keyed else default)
-
-
-def _log_options(server: StreamsConfig, stream: StreamRecord) -> LogOptions:
-    own = stream.settings
+def _log_options(streams: StreamsConfig, stream: StreamRecord) -> LogOptions:
     return LogOptions(
-        segment_max_bytes=min(
-            _size(own.segment_max_bytes, server.segment_max_bytes) or 1 << 30, MAX_SEGMENT_BYTES
-        ),
-        segment_max_age_ns=_segment_max_age(server, own),
-        retention_max_bytes=_size(own.retention_max_bytes, server.retention_max_bytes),
-        retention_max_messages=_size(own.retention_max_messages, server.retention_max_messages),
-        retention_max_age_ns=_max_age(server, stream),
-        preallocate_bytes=server.segment_preallocate_bytes,
-        compact=server.compact_enabled if own.compact_enabled is None else own.compact_enabled,
-        compact_min_dirty_ratio=server.compact_min_dirty_percent / 100,
-        compact_min_lag_ns=server.compact_min_lag,
-        compact_max_lag_ns=server.compact_max_lag,
-        tombstones=_has_tombstones(server, stream),
-        tombstone_retention_ns=server.compact_tombstone_retention,
-        compact_memory_bytes=server.compact_memory_bytes,
-        compression=own.compression or server.compression,
-        encryption=server.encryption if own.encryption is None else own.encryption,
-        keyed=own.is_keyed,
-        # No fallback to the server's default: new streams store it at creation, and streams created by
-        # earlier versions have no deduplication.
-        dedup_window_ns=min((own.dedup_window_ms or 0) * MILLISECOND, INT64_MAX),
-        dedup_max_bytes=server.dedup_max_bytes,
+        segment_max_bytes=streams.segment_max_bytes,
+        segment_max_age_ns=streams.segment_max_age,
+        retention_max_bytes=streams.retention_max_bytes,
+        retention_max_messages=streams.retention_max_messages,
+        retention_max_age_ns=streams.retention_max_age or 0,
+        preallocate_bytes=streams.segment_preallocate_bytes,
+        compact=streams.compact_enabled,
+        compact_min_dirty_ratio=streams.compact_min_dirty_percent / 100,
+        compact_min_lag_ns=streams.compact_min_lag,
+        compact_max_lag_ns=streams.compact_max_lag,
+        tombstones=streams.compact_tombstones,
+        tombstone_retention_ns=streams.compact_tombstone_retention,
+        compact_memory_bytes=streams.compact_memory_bytes,
+        compression=streams.compression,
+        encryption=streams.encryption,
+        keyed=stream.settings.is_keyed,
+        dedup_window_ns=streams.dedup_window,
+        dedup_max_bytes=streams.dedup_max_bytes,
     )
-
-
-def _time(own_ms: int | None, server_ns: int) -> int:
-    return server_ns if own_ms is None else own_ms * MILLISECOND
-
-
-def _size(own: int | None, server: int) -> int:
-    return server if own is None else own

@@ -1,7 +1,7 @@
 """Lists the configuration keys with their types, defaults and descriptions, for the generated reference.
 
 The descriptions are the docstrings below the fields in `keys.py`. Python discards such docstrings, so they
-are read from the source.
+are read from the source. The default of a stream setting has its description in the field's metadata.
 """
 
 from __future__ import annotations
@@ -55,10 +55,13 @@ def _rows(section: str) -> Iterator[ConfigReferenceEntry]:
         for declaration, docstring in pairwise(definition.body)
         if isinstance(declaration, ast.AnnAssign) and isinstance(docstring, ast.Expr)
     }
-    for key, item in section_fields(section):
+    keys = section_fields(section)
+    # The defaults of stream settings are declared apart from related keys, which sorting brings together.
+    for key, item in sorted(keys) if section == "streams" else keys:
         type_name = item.metadata["kind"].name
         default = "random" if key == "clustering.server.id" else _format_default(item.default, type_name)
-        yield ConfigReferenceEntry(key, type_name, default, descriptions[item.name])
+        description = item.metadata.get("description") or descriptions[item.name]
+        yield ConfigReferenceEntry(key, type_name, default, description)
 
 
 def _format_default(value: Any, type_name: str) -> str:

@@ -435,12 +435,7 @@ def request_of_settings(settings: StreamSettings) -> api_pb2.CreateStreamRequest
     """Build a request with these settings. This is the inverse of `settings_of_request`."""
     request = api_pb2.CreateStreamRequest()
     for name, value in settings.given().items():
-        field = FIELDS[name].request_field
-        if isinstance(value, str):
-            setattr(request, field, value)
-        else:
-            getattr(request, field).SetInParent()
-            getattr(request, field).value = value
+        FIELDS[name].put(request, value)
     return request
 
 
