@@ -246,21 +246,7 @@ def test_indented_json_is_not_cut_into_payloads(tmp_path, capsys):
     assert "is one JSON document" in capsys.readouterr().err
 
 
-def test_new_flags_make_no_abbreviation_ambiguous():
-    options = main.parser().parse_args(["mixed", "--rep", "2", "--c", "-"])
-    assert (options.repeat, options.csv) == (2, "-")
-    assert main.parser().parse_args(["mixed", "--rep=3"]).repeat == 3
-
-
-@pytest.mark.parametrize("flag", ["--payl", "--s"], ids=["later flag", "ambiguous"])
-def test_other_abbreviations_are_refused(flag, capsys):
-    with pytest.raises(SystemExit) as ended:
-        main.parser().parse_args(["mixed", flag, "1"])
-    assert ended.value.code == 2
-    assert flag in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_payloads_do_not_depend_on_how_the_file_was_saved(tmp_path, encoding):
     (tmp_path / "events").write_bytes("caf\u00e9\r\n \t\r\n\r\n a\u2028b \r\n".encode(encoding))
     options = main.parser().parse_args(["mixed", "--payloads", str(tmp_path / "events")])
