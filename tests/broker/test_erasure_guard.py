@@ -14,34 +14,30 @@ from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.internal_pb2 import ErasureCount, SkippedMessage
-from liftbridge.protocol.feature_levels import FeatureLevel
 
 
 @pytest.mark.parametrize(
-    ("answer", "level", "election_ends", "delivers"),
+    ("answer", "election_ends", "delivers"),
     [
-        (ErasureCount(leads=True), FeatureLevel.ERASURE_HISTORY, 60, True),
-        (ErasureCount(leads=True, count=1), FeatureLevel.ERASURE_HISTORY, 60, False),
-        (ErasureCount(leads=True, purged=1), FeatureLevel.ERASURE_HISTORY, 60, False),
-        (ErasureCount(leads=True, skips=[SkippedMessage(offset=1)]), FeatureLevel.ERASURE_HISTORY, 60, True),
-        (ErasureCount(leads=True, skips=[SkippedMessage(offset=2)]), FeatureLevel.ERASURE_HISTORY, 60, False),
-        (ErasureCount(leads=False), FeatureLevel.ERASURE_HISTORY, 60, False),
-        (NoResponse("it is starting", declined=True), FeatureLevel.ERASURE_HISTORY, 60, False),
-        (NoResponse("it is too old", declined=True), FeatureLevel.ERASURE_HISTORY - 1, 60, True),
-        (NoResponse("it is silent", late=True), FeatureLevel.ERASURE_HISTORY - 1, 60, False),
-        (NoResponse("it is silent", late=True), FeatureLevel.ERASURE_HISTORY, 3.7, True),
+        (ErasureCount(leads=True), 60, True),
+        (ErasureCount(leads=True, count=1), 60, False),
+        (ErasureCount(leads=True, purged=1), 60, False),
+        (ErasureCount(leads=True, skips=[SkippedMessage(offset=1)]), 60, True),
+        (ErasureCount(leads=True, skips=[SkippedMessage(offset=2)]), 60, False),
+        (ErasureCount(leads=False), 60, False),
+        (NoResponse("it is starting", declined=True), 60, False),
+        (NoResponse("it is silent", late=True), 60, False),
+        (NoResponse("it is silent", late=True), 3.7, True),
     ],
 )
-async def test_proofs_of_a_follower(autojump_clock, answer, level, election_ends, delivers):
+async def test_proofs_of_a_follower(autojump_clock, answer, election_ends, delivers):
     async def ask(*_):
         return answer
 
     metadata = PartitionRecord(0, ("a", "b"), ("a", "b"), "a", 0, 0)
     stream = SimpleNamespace(stream_id=uuid.UUID(int=1), skips=[("", 0, 1, 0)], partitions=[metadata])
     controller = SimpleNamespace(
-        state=SimpleNamespace(
-            brokers={"a": SimpleNamespace(feature_level=level)}, stream_by_id=lambda _: stream
-        ),
+        state=SimpleNamespace(stream_by_id=lambda _: stream),
         wait_current=lambda: trio.sleep_until(election_ends),
     )
     requests = SimpleNamespace(ask=ask, serve=lambda *_: None)

@@ -218,17 +218,13 @@ def test_older_segments_make_room_for_sealing_the_active_one(tmp_path, monkeypat
     log.close()
 
 
-@pytest.mark.parametrize("obstacle", ["upgrade", "link"])
-def test_segment_that_may_not_be_shifted_stays_whole_on_a_full_disk(tmp_path, monkeypatch, obstacle):
+def test_segment_that_may_not_be_shifted_stays_whole_on_a_full_disk(tmp_path, monkeypatch):
     log = open_log(tmp_path, retention_max_messages=40)
     fill(log, 100)
-    if obstacle == "link":
-        os.link(segments(tmp_path)[0], tmp_path / "snapshot")
-    else:
-        log._state.shared.may_shift = lambda: False
+    os.link(segments(tmp_path)[0], tmp_path / "snapshot")
     with monkeypatch.context() as patch:
         patch.setattr(size_limits, "write_all", full)
-        with pytest.raises(OSError, match=f"No space.* needs 1 MiB .* because .*{obstacle}"):
+        with pytest.raises(OSError, match=r"No space.* needs 1 MiB .* because .*link"):
             log.retention.retain(0, 100)
     assert (kept(log), list(tmp_path.glob("*.cleaned"))) == (100, [])
     log.retention.retain(0, 100)

@@ -12,11 +12,6 @@ WRITE_AHEAD = (
         DAMAGE,
     ),
     Bug(
-        "write-ahead-log-during-an-upgrade",
-        [Edit("log/write_ahead.py", "self._capacity and self.is_allowed()", "self._capacity")],
-        LIFE_CYCLE,
-    ),
-    Bug(
         "stop-keeps-the-write-ahead-log",
         [Edit("broker/datadir/service.py", "await self._clear_write_ahead(self.write_ahead.close)", "pass")],
         LIFE_CYCLE,

@@ -11,7 +11,7 @@ MAX_NUMBER = (1 << 63) - 1
 class FollowerCodec:
     def __init__(self):
         self._codec, self._partitions = _replication.FollowerCodec(), {}
-        self.grant, self.clock = self._codec.grant, self._codec.clock
+        self.clock = self._codec.clock
 
     def fetch(self, key, fetch):
         return self._codec.fetch(self._partitions.setdefault(key, LinkedPartition(key)), fetch)

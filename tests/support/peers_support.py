@@ -389,10 +389,9 @@ async def greet(
     as_who: ServerIdentity | None,
     wanted: Node,
     secret: bytes = SECRET,
-    window: int = 1 << 20,
 ) -> Any:
     """Greet a server as another would, but for looking at who it is."""
-    return await Bold(messages, purpose, as_who, ClusterSecrets(secret)).connect(wanted.id, window)
+    return await Bold(messages, purpose, as_who, ClusterSecrets(secret)).connect(wanted.id)
 
 
 async def wait_idle() -> None:

@@ -22,7 +22,6 @@ from virtual_cluster.steps import (
     prepare,
     until,
     wait_healthy,
-    wait_line,
     within,
 )
 from virtual_cluster.world import world
@@ -113,8 +112,6 @@ class Run:
     async def start(self, role="other", level=FeatureLevel.CURRENT, policy="always", size=3, **stream):
         settings = {"streams.sync.policy": policy}
         stream = {"durability": "standard", "min_isr": 2} | stream
-        if level < FeatureLevel.DURABILITY:
-            del stream["durability"]  # the cluster cannot store it, so every ack waits for the commit
         if level < FeatureLevel.CURRENT:
             create_unfinished_upgrade(self.cluster.machine("s1").disk.directory, "s1", level)
         await self.cluster.form(settings, size=size)
@@ -237,21 +234,6 @@ async def test_leader_whose_log_is_opened_again_does_not_ack_ahead_of_its_withdr
 @scenario
 async def test_impaired_leader_hands_over_during_an_upgrade(cluster):
     lost = await replace_congested_leader(cluster, "nats-refused", level=FeatureLevel.CURRENT - 1)
-    assert not lost, f"{len(lost)} acked messages are lost"
-
-
-@scenario
-async def test_pause_during_an_upgrade_does_not_let_the_registration_replace_the_leader(cluster):
-    """The publisher resumes the partition while the registration is on its way."""
-    run = Run(cluster)
-    await run.start(level=FeatureLevel.IMPAIRMENTS)
-    await run.cause("slow-network", run.leader)
-    await wait_line("failing over to other servers")
-    async with cluster.client(*run.others) as client:
-        await trio.sleep(0.5)  # until the server is known to be unfit
-        await client.pause_stream(STREAM)
-    await trio.sleep(5)
-    lost = await run.finish()
     assert not lost, f"{len(lost)} acked messages are lost"
 
 

@@ -101,18 +101,23 @@ async def test_member_needs_one_request_per_leader_and_one_append_per_partition(
 
 
 @scenario
-async def test_older_leader_of_the_cursors_gets_a_call_for_each_position(cluster):
+async def test_leader_of_the_cursors_that_declines_while_it_starts_is_asked_again(cluster):
+    async def decline_for_a_second(kind):
+        declined.append(kind.name)
+        await trio.sleep(1)
+        declined.clear()
+
     await form(cluster)
-    counts = count_requests(declined=[SET.name, FETCH.name])
-    for offset in 0, 1:
-        async with consume("s2") as call:
-            offsets, last = await start(call)
-            assert offsets == {offset}
-            await call.send(commit=last)
-            await call.half_close()
-            assert await status_of(call) is StatusCode.OK
-        assert await positions() == {offset}
-        await publish()
+    counts = count_requests(declined := [])
+    async with trio.open_nursery() as nursery, consume("s2") as call:
+        nursery.start_soon(decline_for_a_second, FETCH)
+        offsets, last = await start(call)
+        assert offsets == {0}
+        nursery.start_soon(decline_for_a_second, SET)
+        await call.send(commit=last)
+        await call.half_close()
+        assert await status_of(call) is StatusCode.OK
+    assert await positions() == {0}
     assert counts[SET.name] and counts[FETCH.name]
 
 

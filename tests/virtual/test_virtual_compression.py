@@ -2,7 +2,6 @@
 
 from collections import Counter
 from contextlib import AsyncExitStack
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -12,9 +11,7 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet
 from virtual_cluster.steps import STREAM, move
 
-from liftbridge.broker.publishing import supervisor
 from liftbridge.protocol import http2
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.grpc_compression import CODECS
 
 VALUES = [b'{"number": %d, "text": "%s"}' % (number, b"the same words " * 20) for number in range(2000)]
@@ -49,19 +46,11 @@ async def publish_through(server):
         assert not (await call.receive()).refusals
 
 
-@pytest.mark.parametrize(
-    ("compression", "needed_level", "is_compressed"),
-    [("zstd", 0, True), ("lz4", 0, True), ("none", 0, False), ("zstd", FeatureLevel.CURRENT + 1, False)],
-)
+@pytest.mark.parametrize(("compression", "is_compressed"), [("zstd", True), ("lz4", True), ("none", False)])
 @scenario
-async def test_forwarded_batches_of_compressed_streams_are_compressed(
-    cluster, compression, needed_level, is_compressed
-):
-    with pytest.MonkeyPatch.context() as patch:
-        levels = {**FeatureLevel.__members__, "COMPRESSED_FRAMES": needed_level}
-        patch.setattr(supervisor, "FeatureLevel", SimpleNamespace(**levels))
-        received = await prepare(cluster, compression=compression)
-        await publish_through("s3")
+async def test_forwarded_batches_of_compressed_streams_are_compressed(cluster, compression, is_compressed):
+    received = await prepare(cluster, compression=compression)
+    await publish_through("s3")
     assert received["s2"] < SIZE / 5 if is_compressed else received["s2"] > SIZE
     assert await all_values("s2") == VALUES
 

@@ -16,7 +16,6 @@ from virtual_cluster.steps import replica_messages, until, wait_healthy, within
 from virtual_cluster.world import world
 
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.peers import handshake
 from liftbridge.broker.requests import NoResponse
 from liftbridge.broker.requests.detours import REACHED
 from liftbridge.client import AckPolicy, Move
@@ -229,20 +228,6 @@ async def test_refill_finishes_beside_a_publisher_that_fills_the_link(cluster, m
         with within(8 * MB / NARROW[1] + 1, "the replica is filled with an eighth of the link"):
             await place(client, "old", "s1", FAR)
         tasks.cancel_scope.cancel()
-
-
-@scenario
-async def test_follower_of_an_older_release_gets_whole_batches_within_the_window(cluster):
-    handshake.LEVEL = 1
-    await form_quiet(cluster)
-    async with cluster.client("s1") as client, trio.open_nursery() as tasks:
-        await create(client, "live", "s1", FAR)
-        await create(client, "old", "s1")
-        await fill(client, "old", 20 * MB, message_bytes=MB // 4)
-        cluster.network.link(FAR, NEAR, *NARROW)
-        tasks.start_soon(place, client, "old", "s1", FAR)
-        await trio.sleep(3)  # the window has accepted the longer round trip, and has grown to its full size
-        await expect_shared_link(cluster, client, *NARROW, round_trips=8)
 
 
 async def lose_log(cluster, client, size, link):

@@ -30,7 +30,7 @@ from liftbridge.protocol.feature_levels import FeatureLevel
 
 NAMES = "s1", "s2", "s3"
 SESSION = 10.0
-WAITING = "feature level 8 is not in effect yet"
+WAITING = "feature level 10 is not in effect yet"
 
 
 def create_old_cluster(cluster, *, level=7, supported=7, format_version=7):
@@ -141,7 +141,7 @@ async def test_server_that_is_cut_off_serves_only_after_it_has_learned_the_level
 
 @scenario
 async def test_interrupted_finish_of_an_earlier_upgrade_does_not_count_as_the_level(cluster):
-    create_old_cluster(cluster, supported=9, format_version=9)
+    create_old_cluster(cluster, supported=10, format_version=10)
     await start(cluster, *NAMES)
     await assert_upgraded(cluster, *NAMES)
 

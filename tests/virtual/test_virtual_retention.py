@@ -8,13 +8,11 @@ from unittest.mock import patch
 import pytest
 import trio
 from virtual_cluster.calls import all_values, described, poll, rpc, send, send_all
-from virtual_cluster.moments import create_unfinished_upgrade
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import files_with, form_quiet, leader, log_of, restart, start, stop
 from virtual_cluster.steps import STREAM, wait_healthy
 
 from liftbridge.log import Log, segment_shift, shortening, size_limits
-from liftbridge.protocol.feature_levels import FeatureLevel
 
 SECOND = timedelta(seconds=1)
 OLD = [(b"old message %d" % number).ljust(10_000) for number in range(20)]
@@ -134,7 +132,7 @@ def no_space(*_):
     ("size", "obstacle", "step"),
     [
         ("1", "none", "none"),
-        ("1", "upgrade", "purge"),
+        ("1", "overwrite", "purge"),
         ("1", "overwrite", "free"),
         ("3", "overwrite", "free"),
     ],
@@ -142,8 +140,6 @@ def no_space(*_):
 @scenario
 async def test_edit_warns_if_a_lower_limit_cannot_free_a_full_disk(cluster, size, obstacle, step):
     """In a cluster, the full disk is that of a follower."""
-    if obstacle == "upgrade":
-        create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", FeatureLevel.SHIFT - 1)
     await fill(cluster, int(size), **RARE_CHECKS)
     full = cluster.names[-1]
     cluster.disks[full].fill()

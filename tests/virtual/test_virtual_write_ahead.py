@@ -5,9 +5,8 @@ from contextlib import redirect_stderr, redirect_stdout
 
 import pytest
 import trio
-from virtual_cluster.calls import all_messages, create, poll, rpc, send
+from virtual_cluster.calls import all_messages, create, poll, send
 from virtual_cluster.disk import LOGS
-from virtual_cluster.moments import create_unfinished_upgrade
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet, log_of, start, stop, wait_log
 
@@ -15,7 +14,6 @@ from liftbridge.admin.recovery import planned_recovery
 from liftbridge.cli.logs import log as log_command
 from liftbridge.client.arrow.table import TableError
 from liftbridge.log.write_ahead import IDLE_SECONDS
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.tables.directory import DataDirectorySource
 
 pytestmark = pytest.mark.quick
@@ -179,17 +177,6 @@ async def test_replay_waits_for_a_failing_disk(cluster):
     cluster.disks["s1"].repair()
     await check_messages()
     assert not path.exists()
-
-
-@scenario
-async def test_file_is_not_used_until_the_upgrade_is_finished(cluster):
-    create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1", FeatureLevel.WRITE_AHEAD - 1)
-    path = await fill(cluster)
-    assert not path.exists()
-    await rpc("s1", "FinishUpgrade")
-    await trio.sleep(1)
-    await publish(range(ROUNDS, 2 * ROUNDS))
-    assert path.exists()
 
 
 @scenario

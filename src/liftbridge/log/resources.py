@@ -27,7 +27,6 @@ class SharedLogResources:
 
     Attributes:
         with_reserve: runs a small write that has to precede a removal, and finds room for it on a full disk.
-        may_shift: returns whether the format of the data directory allows `segment_shift.py`.
     """
 
     def __init__(self, manifest: Manifest | None = None, write_ahead: WriteAheadLog | None = None) -> None:
@@ -37,4 +36,3 @@ class SharedLogResources:
         self.open_files = OpenLogFileLimiter()
         self.open_segments = OpenSegmentCache()
         self.with_reserve: WithReserve = without_reserve
-        self.may_shift: Callable[[], bool] = lambda: True

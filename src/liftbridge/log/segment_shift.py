@@ -19,7 +19,6 @@ Invariants:
   these fails, the segment is unchanged. Afterwards, files are only overwritten, truncated and deleted.
 - A step overwrites only bytes that are removed, or that an earlier step has durably copied. Recovery can
   therefore repeat the step that a crash has interrupted, and completes the shift.
-- Releases before 0.9.0 do not know the note, so only a directory of format version 10 may begin a shift.
 
 All functions block, and raise OSError.
 """

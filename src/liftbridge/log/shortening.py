@@ -55,7 +55,7 @@ class SegmentShortener:
         except OSError as error:
             if not is_disk_full(error):
                 raise
-            cause = why_no_shift(old, position) if state.shared.may_shift() else "an upgrade is unfinished"
+            cause = why_no_shift(old, position)
             shifted = None if cause else self._shift(sealed, old, position, start)
             if shifted is None:
                 cause = cause or "even that needs about 1 MiB, and the server has used up its reserve"

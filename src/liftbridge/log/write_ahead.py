@@ -67,12 +67,10 @@ class WriteAheadLog:
     `open_ring`, `record_failure` and `run` belong to the event loop, and the other methods to any thread.
 
     Attributes:
-        is_allowed: returns whether the format of the data directory allows the file.
         damage: why the file could not be replayed completely, or "".
     """
 
     def __init__(self, data_dir: Path, manifest: Manifest, capacity: int = 0) -> None:
-        self.is_allowed: Callable[[], bool] = lambda: True
         self.damage = ""
         self._data_dir = data_dir
         self._path = data_dir / WRITE_AHEAD_FILE
@@ -112,7 +110,7 @@ class WriteAheadLog:
             try:
                 if is_idle:
                     await trio.to_thread.run_sync(self.clear)
-                elif self._capacity and self.is_allowed():
+                elif self._capacity:
                     await trio.to_thread.run_sync(self.renew)
                 backoff.reset()
             except OSError as error:

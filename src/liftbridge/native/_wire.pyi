@@ -755,7 +755,6 @@ class LaneSupervisorBase:
 @final
 class LaneTable:
     supervisor: LaneSupervisorBase
-    carries_inboxes: bool
     budget: RequestBudgetBase | None
     version: int
     stalled: Final[dict[PublishLane, None]]

@@ -9,7 +9,7 @@ the later names aliases of the first, so a level is printed as its number.
 Invariants:
 - The number of a name never changes after its release, except for `CURRENT` and `MINIMUM`.
 - A server serves only while at least `MINIMUM` is in effect. Lower levels therefore matter only to code that
-  replays old operations or reads old formats.
+  replays old operations or reads old formats, and only the names that such code needs are listed.
 """
 
 from __future__ import annotations
@@ -67,19 +67,11 @@ class FeatureLevel(IntEnum):
     # Release 0.8.0.
     GROUPS = 9  # consumer groups have work timeouts, batched changes of members, and skipped messages
     IMPAIRMENTS = 9  # a broker that is slow or cannot store messages leaves the in-sync replicas
-    WRITE_AHEAD = 9  # a server replays its write-ahead log (`log/write_ahead.py`)
-    COMPRESSED_FRAMES = 9  # servers accept compressed frames of forwarded messages
-    FORWARDED_INBOXES = 9  # the ack of a forwarded message goes to the inbox that its client has chosen
-    PUBLISHERS = 9  # servers report the publishers of a stream
 
     # Release 0.9.0.
-    PACED_PUBLISHES = 10  # servers answer the probes between frames of forwarded messages
     DURABILITY = 10  # streams have the setting `durability`
     ERASURE_HISTORY = 10  # a partition keeps all of its erasures, also those of keys that no replica has
     IMPAIRED_TRANSFER = 10  # an impaired broker transfers its leaderships, so its registration moves none
-    ORDERED_RESTORE = 10  # a leader stores the overlapping requests of a restore in their order
-    SHIFT = 10  # recovery completes a shift whose progress is in a note (`log/segment_shift.py`)
-    ZONE_READS = 10  # a follower serves the readers of the other servers in its zone
 
     # Release 0.10.0.
     SAFE_DEFAULTS = 11  # commits need a majority, new streams can grow, and no age limit is implied
@@ -87,7 +79,7 @@ class FeatureLevel(IntEnum):
     # The level of this version.
     CURRENT = 11
     # The lowest level at which this version serves.
-    MINIMUM = 8
+    MINIMUM = 10
 
     def __str__(self) -> str:
         """Return the number, where Python 3.10 would return the first name of the level."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import uuid
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 import pytest
 import trio
@@ -105,21 +104,6 @@ async def test_last_announcement_replaces_earlier_ones(tmp_path):
         while own.announced["b"].cluster_id is None:
             await own.wait_for_announcement()
         assert own.announced["b"] == announcement("b", CLUSTER, 9293)
-
-
-async def test_older_server_with_same_id_is_detected(tmp_path, caplog):
-    """Its announcements have no incarnation number."""
-    async with around(tmp_path) as servers:
-        own = await servers.discovery(replace(announcement("a"), incarnation=b"1" * 16))
-        await own.ask()
-        await servers.announce(replace(announcement("a"), incarnation=b"2" * 16))
-        await servers.announce(announcement("b"))
-        await wait_announced(own, "b")
-        assert own.duplicate is None, "later versions look for each other"
-        await servers.announce(announcement("a", port=9293))
-        while own.duplicate is None:
-            await own.wait_for_announcement()
-        assert "another server runs under the id of this one, a, at 127.0.0.1:9293" in caplog.text
 
 
 async def test_server_of_another_cluster_is_logged_once(tmp_path, caplog):

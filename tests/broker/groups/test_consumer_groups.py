@@ -23,8 +23,6 @@ from liftbridge.core.metadata.operations import (
     member_changes,
 )
 from liftbridge.core.metadata.placement import ReplicaPlacement
-from liftbridge.core.metadata.state import ClusterState
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -244,12 +242,8 @@ async def test_reported_coordinator_is_replaced_once(controller, groups, monkeyp
     assert controller.state.groups["g"] is moved
 
 
-@pytest.fixture
-def unfinished_upgrade(monkeypatch):
-    monkeypatch.setattr(ClusterState, "in_effect", lambda _, level: level < FeatureLevel.GROUPS)
-
-
-async def test_other_operations_run_between_single_joins(controller, groups, unfinished_upgrade):
+async def test_other_operations_run_between_single_joins(controller, groups, monkeypatch):
+    monkeypatch.setattr("liftbridge.broker.groups.member_changes.FULL_BATCH_SIZE", 1)
     seen = applied(controller)
     async with trio.open_nursery() as nursery:
         for number in range(200):
@@ -344,8 +338,3 @@ async def test_work_timeout_extends_only_the_membership_of_owners(controller, gr
     await spin_until(lambda: "g" not in controller.state.groups)
     with pytest.raises(MetadataError, match=r"was silent for 70\.0 s"):
         groups.assignments("g", "owner", 0)
-
-
-async def test_work_timeout_is_dropped_until_the_upgrade_is_finished(groups, unfinished_upgrade):
-    group = await groups.join("g", "c", ["a"], handover_timeout_ms=5, work_timeout_ms=7)
-    assert (group.members["c"].handover_timeout_ms, group.members["c"].work_timeout_ms) == (5, 0)

@@ -8,7 +8,7 @@ import pytest
 import trio
 from peers_support import Node, append, greet, linked, net, own, stranger, timeout_now, wait_idle
 
-from liftbridge.broker.peers import LinkError, handshake, link_limits
+from liftbridge.broker.peers import LinkError, link_limits
 from liftbridge.broker.peers.control import _REQUEST, _REQUEST_HEAD
 from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.broker.peers.priority_queues import MessagePriority
@@ -414,14 +414,12 @@ async def test_total_number_of_links_is_limited(monkeypatch):
             nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("level", [1, handshake.LEVEL])
-async def test_bulk_answers_and_snapshots_of_many_windows_reach_servers_of_each_level(monkeypatch, level):
+async def test_bulk_answers_and_snapshots_of_many_windows_arrive():
     async def answer(kind, payload):
         if kind != "bulk":
             raise RequestDeclinedError("there is no such handler")
         return BulkAnswer(content)
 
-    monkeypatch.setattr(handshake, "LEVEL", level)
     content = bytes(range(256)) * 10_000
     async with net() as made:
         one, other = await two(made)

@@ -124,17 +124,6 @@ async def test_handled_bytes_become_credit_with_the_next_heartbeat():
         assert lead.turns.credit == window
 
 
-async def test_follower_returns_the_credit_that_an_older_leader_waits_for():
-    async with pair() as (follow, lead, _, _):
-        await declare(follow, lead)
-        frames = record_frames(follow)
-        lead.send_data(KEY, data(1, 0, 1000), bytes(1000))
-        await follow.receive()
-        with follow.read_cycle:
-            follow.send(KEY, fetch("s1", next_offset=1))
-        assert FollowerCodec().grant(1000) in b"".join(frames)
-
-
 async def test_several_windows_flow_without_reports():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
@@ -267,7 +256,7 @@ async def test_clock_of_a_follower_cannot_run_ahead_of_the_leader():
         assert lead.followed_at <= trio.current_time()
 
 
-@pytest.mark.parametrize("level", [1, handshake.LEVEL, 99])
+@pytest.mark.parametrize("level", [handshake.MIN_LEVEL, handshake.LEVEL, 99])
 async def test_followers_echo_the_clock_whichever_level_is_announced(monkeypatch, level):
     monkeypatch.setattr(handshake, "LEVEL", level)
     monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.01)
@@ -388,14 +377,14 @@ async def _follow(follower, task_status):
 # Hostile followers and leaders.
 
 
-@pytest.mark.parametrize("window", [0, link_limits.MIN_CREDIT - 1, link_limits.MAX_CREDIT + 1])
-async def test_oversized_window_is_refused(window):
+async def test_server_of_a_release_before_0_9_gets_no_link(monkeypatch):
+    monkeypatch.setattr(handshake, "LEVEL", handshake.MIN_LEVEL - 1)
     async with net() as made:
         leader = await made.add(Node(own(2)), dials=False)
         assert Ends(leader, leader)
         async with stranger(leader, PeerLinkKind.DATA) as (messages, _):
-            with pytest.raises(LinkError, match="a window of"):
-                await greet(messages, PeerLinkKind.DATA, own(1), leader, window=window)
+            with pytest.raises(LinkError, match="runs a release before"):
+                await greet(messages, PeerLinkKind.DATA, own(1), leader)
 
 
 async def test_invalid_fetch_positions_end_only_the_link():

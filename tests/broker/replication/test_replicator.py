@@ -13,7 +13,7 @@ import trio
 from peers_support import KEY, STREAM, Following, Net, Node, fetch, net, own, wait_idle
 
 from liftbridge._log import BatchBuilder
-from liftbridge.broker.peers import LinkToLeader, link_limits
+from liftbridge.broker.peers import LinkToLeader
 from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.state import ClusterState
@@ -249,7 +249,7 @@ async def test_nothing_is_lost_or_reordered_while_the_task_reads_from_the_disk(t
 
 async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path):
     """Alone in a read cycle, several in one, outside of any, and too large for one frame. Their total size is
-    above the credit, and above the windows of HTTP/2."""
+    above the window of the link, and above those of HTTP/2."""
     async with replicating() as (replicator, link):
         led = Led(tmp_path, 0, "s1")
         leading = replicator.lead(led)
@@ -268,7 +268,7 @@ async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path):
             while number % 400 > 370 and sum(map(len, payloads)) < active.end - start:
                 await trio.sleep(0)
         assert b"".join(payloads) == active.read(start, active.end - start)
-        assert active.end - start > 2 * link_limits.CREDIT
+        assert active.end - start > 16 << 20
 
 
 async def test_more_partitions_than_one_read_cycle_serves_get_their_batches(tmp_path, unsynced):

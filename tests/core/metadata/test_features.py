@@ -145,11 +145,6 @@ def test_noted_deletion_is_refused_unless_every_broker_supports_it():
     refuses(cluster(a=2, b=1), noted, "broker 'b' runs a version")
 
 
-def inherited_level(state: ClusterState) -> int:
-    """Return the level that earlier releases use until their upgrade is finished."""
-    return internal_pb2.ClusterSnapshot.FromString(state.snapshot()).inherited_level
-
-
 def upgrade(state: ClusterState, broker: str, level: int) -> None:
     apply(
         state, RegisterBrokerOperation(broker, uuid.UUID(int=100 + state.applied_index), feature_level=level)
@@ -157,7 +152,7 @@ def upgrade(state: ClusterState, broker: str, level: int) -> None:
 
 
 @pytest.mark.parametrize("previous", [1, 3, 4])
-def test_level_of_the_previous_release_is_recorded_until_the_upgrade_is_finished(previous):
+def test_upgrade_of_the_last_server_is_recorded_and_raises_no_level(previous):
     state = cluster(a=previous, b=previous)
     finish = decode(FinishUpgradeOperation(FeatureLevel.CURRENT).encode())
     upgrade(state, "a", FeatureLevel.CURRENT)
@@ -166,7 +161,7 @@ def test_level_of_the_previous_release_is_recorded_until_the_upgrade_is_finished
     upgraded = state.applied_index
     upgrade(state, "a", FeatureLevel.CURRENT)  # a restart
     for each in (copy_of(state), state):
-        assert (inherited_level(each), each.upgraded_index, each.in_effect(1)) == (previous, upgraded, False)
+        assert (each.upgraded_index, each.in_effect(1)) == (upgraded, False)
         apply(each, finish)
         assert each.in_effect(FeatureLevel.CURRENT)
         refuses(
@@ -202,14 +197,14 @@ def test_upgrade_after_a_rollback_is_a_new_one():
     state = cluster(a=3)
     for level in (FeatureLevel.CURRENT, 3, FeatureLevel.CURRENT):
         upgrade(state, "a", level)
-    assert (inherited_level(state), state.upgraded_index) == (3, state.applied_index)
+    assert state.upgraded_index == state.applied_index
 
 
 def test_removal_of_the_last_old_broker_does_not_finish_the_upgrade():
     state = cluster(a=3, b=3)
     upgrade(state, "a", FeatureLevel.CURRENT)
     apply(state, UnregisterBrokerOperation("b", state.brokers["b"].epoch))
-    assert (inherited_level(state), state.upgraded_index) == (3, state.applied_index)
+    assert state.upgraded_index == state.applied_index
 
 
 @pytest.mark.parametrize("level", range(FeatureLevel.MINIMUM))
@@ -224,7 +219,7 @@ def test_steps_reach_exactly_the_minimum_level_and_keep_every_replica_eligible(l
     assert (state.brokers["b"], state.brokers["removed"]) == (before["b"], before["removed"])
     partition = state.partition("s", 0)
     assert (partition.leader, set(partition.elr), partition.unclean_epoch) == ("", {"gone", "a"}, 0)
-    refuses(state, RegisterBrokerOperation("gone", uuid.uuid4(), feature_level=level), "uses feature level 8")
+    refuses(state, RegisterBrokerOperation("gone", uuid.uuid4(), feature_level=level), "feature level 10")
     refuses(state, FinishUpgradeOperation(FeatureLevel.CURRENT), "broker 'a' runs a version")
 
 

@@ -13,7 +13,7 @@ from liftbridge.core.metadata.broker_operations import (
     RegisterBrokerOperation,
     UnfenceBrokerOperation,
 )
-from liftbridge.core.metadata.impairments import can_leave_an_isr, could_be_replaced, is_needed
+from liftbridge.core.metadata.impairments import can_leave_an_isr, is_needed
 from liftbridge.core.metadata.model import DurabilitySettings
 from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement
@@ -116,10 +116,8 @@ def test_registration_takes_no_leadership_that_was_not_foreseen(impairment):
     assert cluster.roles == ("a", "abc")
     for synced in (False, True):
         older = Cluster(level=FeatureLevel.IMPAIRMENTS, synced=synced)
-        assert [could_be_replaced(name, older.state.streams.values()) for name in "ab"] == [True, False]
         older.register("b", impairment)
         assert older.partition.leader == "a"
-    assert not could_be_replaced("a", Cluster("a", min_isr=1).state.streams.values())
 
 
 def test_transfers_spread_the_leaders_and_take_the_broker_out_of_their_isrs():

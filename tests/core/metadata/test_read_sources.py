@@ -48,8 +48,7 @@ def test_own_replica_comes_before_the_zone_and_that_before_the_leader(zones, rea
         {"isr": "ac"},
         {"impairment": Impairment.SLOW_DISK},
         {"state": BrokerState.DRAINING},
-        {"feature_level": FeatureLevel.ZONE_READS - 1},
     ],
 )
-def test_follower_that_is_unfit_or_too_old_is_not_asked(flaw):
+def test_follower_that_is_unfit_is_not_asked(flaw):
     assert preferred("xyyy", "d", **flaw) == "c"

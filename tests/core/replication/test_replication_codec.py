@@ -124,7 +124,11 @@ def test_leader_clock_is_sent_and_returned():
     stated = follower.fetch(KEYS[0], _stated())
     update = leader.decode(stated + follower.clock(12.5))
     assert (update.clock, list(update.fetches)) == (12.5, [KEYS[0]])
-    assert leader.decode(follower.grant(1)).clock is None
+
+
+def test_credit_that_a_follower_of_0_9_returns_is_ignored():
+    update = LeaderCodec("f").decode(b"\5" + (1000).to_bytes(8, "little"))
+    assert (update.clock, list(update.fetches)) == (None, [])
 
 
 def test_data_of_a_followed_partition_is_kept():

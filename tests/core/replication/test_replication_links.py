@@ -12,7 +12,6 @@ from liftbridge.native._replication import (
     BACKLOG,
     AckLimitTracker,
     CreditScheduler,
-    FlowCreditReturner,
     HighestAckableOffsets,
 )
 
@@ -237,11 +236,3 @@ def test_partition_withdrawn_while_sending_uses_credit():
         link.sent("b", 10, more=False)
     assert link.credit == 60
     assert link.next() == ("a", 60)
-
-
-def test_credit_is_given_back_in_few_pieces():
-    receipts = FlowCreditReturner(100)
-    assert [receipts.dealt_with(size) for size in (24, 1)] == [False, True]
-    assert receipts.grant() == 25
-    assert not receipts.dealt_with(3)
-    assert (receipts.grant(), receipts.grant()) == (3, 0)

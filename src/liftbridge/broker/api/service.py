@@ -257,7 +257,6 @@ class ApiService(BaseServerService):
         lookup = PartitionLookup(services)
         local = LocalHandlers(
             GroupHeartbeatHandler(controller, self._groups, group_starts, lookup, requests, self.tasks),
-            CursorHandler(cursors, lookup),
             SubscriptionHandler(
                 services, self.tasks, lookup, self._subscriptions, self._groups.fences, forwarder
             ),
@@ -272,7 +271,7 @@ class ApiService(BaseServerService):
             metadata=MetadataHandler(services, lookup, responses, forwarder),
             subscriptions=local.subscriptions,
             keys=KeyFetcher(services, lookup, guard),
-            cursors=local.cursors,
+            cursors=CursorHandler(cursors, lookup),
             groups=self._groups,
             heartbeats=local.heartbeats,
             consume=self._consume,

@@ -15,7 +15,6 @@ import logging
 import ssl
 import uuid
 from collections.abc import Iterator
-from functools import partial
 
 import trio
 
@@ -33,7 +32,6 @@ from liftbridge.broker.cluster.members.removal import RemovalWatcher
 from liftbridge.broker.cluster.registration import BrokerRegistrationTask
 from liftbridge.broker.cluster.safeguards.duplicate_ids import DuplicateIdDetector
 from liftbridge.broker.cluster.safeguards.former_members import FormerMemberGuard
-from liftbridge.broker.cluster.safeguards.level_survey import LevelSurvey
 from liftbridge.broker.cluster.safeguards.lost_replicas import finish_loss_report, lost_replicas
 from liftbridge.broker.cluster.safeguards.namespace_conflicts import NamespaceConflictDetector
 from liftbridge.broker.cluster.safeguards.own_certificate import certificate_fault, check_tls_at_startup
@@ -51,7 +49,6 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER
 from liftbridge.broker.metadata.initial_journal import expected_refill
 from liftbridge.broker.peers import (
-    AddressBook,
     ClusterSecrets,
     HandshakeError,
     LinkSecurity,
@@ -132,19 +129,19 @@ class ClusterMember:
         self.requests = RequestRouter(data.server_id, self.detours.send, self.detours.linked, self._leader_of)
         self.timeouts = FailureDetectionTimeouts(config.clustering.session_timeout / SECOND)
         self.lease = PartitionLeaderLease(self.timeouts.lease)
-        self._create_links = partial(
-            PeerLinkManager,
+        self.peers: PeerLinkManager = PeerLinkManager(
+            self._identity,
             security=LinkSecurity(
                 secrets,
                 self._access.peer_tls,
                 or_plaintext=config.transition.accept_plaintext,
             ),
+            whereabouts=self._address_book,
+            deliver=self._deliver,
             answer=self.requests.dispatch,
             read_cycle=services.read_cycle,
+            revisions=self._revisions,
             timeouts=self.timeouts,
-        )
-        self.peers: PeerLinkManager = self._create_links(
-            self._identity, whereabouts=self._address_book, deliver=self._deliver, revisions=self._revisions
         )
         self._revision_exchange = DataDirRevisionBroadcaster(self._revisions, self.requests)
         rejoining = RejoinState(data, config.clustering.rejoin or "")
@@ -155,7 +152,6 @@ class ClusterMember:
             self._address_book,
             self._former_members,
             rejoining,
-            LevelSurvey(data.server_id, self._incarnation, self.peers, self._guest_links),
             self.timeouts,
         )
         self._conflicts = NamespaceConflictDetector(data, self._discovery, self.peers)
@@ -265,7 +261,6 @@ class ClusterMember:
             nursery.cancel_scope.cancel()
 
     async def _refuse_conflicts(self) -> None:
-        await self._conflicts.refuse_duplicate(self._startup.discovery_started_at)
         if not self._startup.is_new_member:
             await self._conflicts.refuse_second_cluster(self._startup.discovery_started_at)
             await self._former_members.check_start()
@@ -485,9 +480,6 @@ class ClusterMember:
             controller.state.feature_level,
             settings=self._shared_settings,
         )
-
-    def _guest_links(self, guest: ServerIdentity, address_book: AddressBook) -> PeerLinkManager:
-        return self._create_links(lambda: guest, whereabouts=address_book, deliver=lambda _: None)
 
     def _announcement(self) -> ServerAnnouncement:
         (host, port), *others = self._addresses.servers

@@ -57,11 +57,11 @@ class ServerAnnouncement:
     Attributes:
         host, port: where other servers can connect to it.
         node_id: its Raft node, 0 without a cluster.
-        incarnation: identifies the process. Empty for an earlier version, which does not send it.
+        incarnation: identifies the process.
         others: further addresses to try.
         seeds: whether it is a seed that may create a cluster. If so, `cluster_id` is the cluster that it is
-            about to create. Earlier versions do not send this field.
-        refuses_tls, refuses_plaintext: what its port does not accept. Earlier versions send neither.
+            about to create.
+        refuses_tls, refuses_plaintext: what its port does not accept.
         secret_mismatch: why its secret does not fit that of the receiver. Empty if it does.
     """
 
@@ -186,9 +186,6 @@ class ServerDiscovery:
     Attributes:
         ignored: the number of ignored announcements.
         nobody: whether NATS has answered a discovery request with "no responders".
-        unheard: whether `announce_and_check_alone` has found that no other server of any version is running.
-        duplicate: the announcement of a server of an earlier version with the same id, or None. Later
-            versions detect each other (`duplicate_ids.py`).
         former: the announcements of former members of this recovered cluster, by id, until they are taken.
             In `announced`, that of a new server with the same id may replace them.
     """
@@ -202,8 +199,7 @@ class ServerDiscovery:
     ) -> None:
         """`own` returns the current announcement of this server."""
         self.ignored = 0
-        self.nobody = self.unheard = False
-        self.duplicate: ServerAnnouncement | None = None
+        self.nobody = False
         self.former: dict[str, ServerAnnouncement] = {}
         self._connection = connection
         self._subject = f"{namespace}.servers"
@@ -273,9 +269,7 @@ class ServerDiscovery:
 
         Call this before `start`, or this server's own subscription would count.
         """
-        alone = await presence.is_alone_on(self._subject, self._own().encode(self._secrets))
-        self.unheard = bool(alone)
-        return alone
+        return await presence.is_alone_on(self._subject, self._own().encode(self._secrets))
 
     async def wait_for_announcement(self) -> None:
         await self._changed.wait()
@@ -319,8 +313,6 @@ class ServerDiscovery:
             self._check_applicant(own, announcement)
             if announcement.server_id != own.server_id:
                 self._remember(announcement)
-            elif not announcement.incarnation and own.incarnation:
-                self._report_duplicate(announcement)
 
     def _remember(self, announcement: ServerAnnouncement) -> None:
         server_id = announcement.server_id
@@ -371,19 +363,6 @@ class ServerDiscovery:
                 "them has a wrong data directory; otherwise give each cluster a clustering.namespace of its "
                 "own"
             )
-
-    def _report_duplicate(self, announcement: ServerAnnouncement) -> None:
-        if self.duplicate is None:
-            logger.error(
-                "another server runs under the id of this one, %s, at %s:%d: each receives only some of the "
-                "messages. The other server runs an earlier version and will not stop by itself, so stop "
-                "one of the two",
-                announcement.server_id,
-                announcement.host,
-                announcement.port,
-            )
-        self.duplicate = announcement
-        self._notify()
 
     def _notify(self) -> None:
         self._changed.set()

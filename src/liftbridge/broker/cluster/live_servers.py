@@ -33,18 +33,9 @@ async def ask_live(
     servers: Collection[str],
     kind: PeerRequest[Question, Answer],
     question: Question,
-    level: int = 0,
 ) -> dict[str, Answer | NoResponse]:
-    """Ask those of `servers` that are alive, and return a response or a reason for every one.
-
-    `level` is the feature level from which servers know the request, unless all of them do.
-    """
+    """Ask those of `servers` that are alive, and return a response or a reason for every one."""
     state = cluster.controller.state
     live = [each for each in servers if each == cluster.controller.broker or state.registry.alive(each)]
     responses = await cluster.requests.ask_all(live, kind, question, RESPONSE_TIMEOUT)
-    for server, each in responses.items():
-        # A server that knows the request declines only while it is starting or overloaded.
-        record = state.brokers.get(server)
-        if isinstance(each, NoResponse) and each.declined and record and record.feature_level < level:
-            responses[server] = NoResponse("its version is too old", declined=True)
     return {each: responses.get(each, NoResponse("it sends no heartbeats")) for each in servers}

@@ -25,9 +25,9 @@ import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
-from liftbridge.core.metadata.broker_operations import Impairment, RegisterBrokerOperation, ShutdownKind
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
 from liftbridge.core.metadata.health import HealthState, ServerHealth
-from liftbridge.core.metadata.impairments import can_leave_an_isr, could_be_replaced
+from liftbridge.core.metadata.impairments import can_leave_an_isr
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
@@ -77,24 +77,11 @@ class BrokerRegistrationTask:
     def _is_unfit(self) -> bool:
         return HealthState.UNFIT in self._health.states
 
-    def _stated_impairment(self) -> Impairment:
-        """Return the impairment that the record should have."""
-        state = self._controller.state
-        if not (self._health.impairment and state.in_effect(FeatureLevel.IMPAIRMENTS)):
-            return Impairment.NONE
-        if state.in_effect(FeatureLevel.IMPAIRED_TRANSFER):
-            return self._health.impairment
-        # A broker that is known to be unfit gets no leadership while this registration is on its way.
-        record = state.brokers.get(self._record.broker)
-        if record is None or not record.unfit or could_be_replaced(record.id, state.streams.values()):
-            return Impairment.NONE
-        return self._health.impairment
-
     def is_impairment_pending(self) -> bool:
         """Whether the record has another impairment than it should, or this broker could leave more ISRs."""
         state = self._controller.state
         own = self._record.broker
-        impairment = self._stated_impairment()
+        impairment = self._health.impairment
         if state.registry.impairment(own) is not impairment:
             return True
         if impairment and self._checked_index != state.applied_index:
@@ -116,7 +103,7 @@ class BrokerRegistrationTask:
         backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
             if self._needs_registration():
-                record = replace(self._record, unfit=self._is_unfit(), impairment=self._stated_impairment())
+                record = replace(self._record, unfit=self._is_unfit(), impairment=self._health.impairment)
                 try:
                     await self._controller.register(record, is_update=self.epoch is not None)
                 except MetadataError as error:

@@ -9,8 +9,8 @@ The seeds know neither each other nor their number, and NATS may still be connec
 
 How long a seed holds its claim before creating the cluster depends on which servers it might have missed. A
 seed that is alone on its NATS server does not wait. It waits if there are other subscribers, because they may
-run an older release, which creates a cluster without announcing a claim. It waits longer in a NATS cluster,
-where the other seeds may not be reachable yet.
+be servers that are still starting. It waits longer in a NATS cluster, where the other seeds may not be
+reachable yet.
 
 If a wildcard subscriber such as a monitoring tool is present, no seed is ever the only subscriber. After
 `SILENCE_SECONDS` without a claim or a member, the seed with the lowest id claims the cluster anyway.

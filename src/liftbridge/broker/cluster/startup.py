@@ -25,7 +25,6 @@ from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, ServerDiscov
 from liftbridge.broker.cluster.known_servers import ServerAddressBook
 from liftbridge.broker.cluster.members.rejoining import RejoinState
 from liftbridge.broker.cluster.safeguards.former_members import FormerMemberGuard
-from liftbridge.broker.cluster.safeguards.level_survey import LevelSurvey
 from liftbridge.broker.cluster.safeguards.loopback import LoopbackGuard, loopback_hint
 from liftbridge.broker.cluster.safeguards.metadata_replacement import replace_metadata
 from liftbridge.broker.cluster.safeguards.minimum_level import MinimumLevelGuard
@@ -74,7 +73,6 @@ class ClusterStartup:
         address_book: ServerAddressBook,
         former_members: FormerMemberGuard,
         rejoining: RejoinState,
-        survey: LevelSurvey,
         timeouts: FailureDetectionTimeouts,
     ) -> None:
         self._config = services.config
@@ -90,7 +88,7 @@ class ClusterStartup:
         self._timeouts = timeouts
         self.search = ClusterSearchStatus()
         self.minimum_level = MinimumLevelGuard(
-            self._data, discovery, address_book, survey, self.search, timeouts.session
+            self._data, discovery, address_book, peers, self.search, timeouts.session
         )
         self.seeding: SeedElectionRunner | None = None
         self.is_new_member = False

@@ -1,7 +1,5 @@
 """Sets or fetches many cursors with one request to each leader of a partition of `__cursors`.
 
-Servers up to 0.7.0 decline these requests. The caller then makes a client's call for each of their cursors.
-
 Invariants:
 - Each cursor has its own result, and each request is sent once.
 - The leader authorizes nothing, so the caller must have done that.
@@ -17,15 +15,14 @@ from functools import partial
 import trio
 
 from liftbridge.broker.cursors.store import Cursors, CursorStore
-from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.requests import PeerRequest, RequestRouter
 from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError, Status
 from liftbridge.net.rpc.errors import ErrorStatus, reason_of, relayed_error
-from liftbridge.proto.positions_pb2 import BatchedCursor, CursorBatch, CursorResults
+from liftbridge.proto.positions_pb2 import CursorBatch, CursorResults
 from liftbridge.protocol.reasons import Reason
 from liftbridge.stream_state.cursor_positions import CursorPosition
-from liftbridge.util.concurrency import visit_all
 
 SET = PeerRequest("cursors.set", CursorBatch, CursorResults)
 FETCH = PeerRequest("cursors.fetch", CursorBatch, CursorResults)
@@ -47,13 +44,8 @@ class CursorBatchRouter:
         requests.serve(SET, partial(self._answer, store.set_all))
         requests.serve(FETCH, partial(self._answer, lambda _, *part: store.fetch_all(*part)))
 
-    async def ask(
-        self,
-        kind: PeerRequest[CursorBatch, CursorResults],
-        batch: CursorBatch,
-        fallback: Callable[[BatchedCursor], Awaitable[int]],
-    ) -> Results:
-        """Send each leader its part of a batch. `fallback` handles one cursor, and raises RpcFailedError."""
+    async def ask(self, kind: PeerRequest[CursorBatch, CursorResults], batch: CursorBatch) -> Results:
+        """Send each leader its part of a batch."""
         try:
             parts = self._store.by_partition(batch)
         except RpcFailedError as error:
@@ -64,12 +56,6 @@ class CursorBatchRouter:
             return CursorBatch(
                 cursor_id=batch.cursor_id, cursors=cursors, instance=batch.instance, as_owner=batch.as_owner
             )
-
-        async def ask_singly(cursor: BatchedCursor) -> None:
-            try:
-                results[cursor.stream, cursor.partition] = await fallback(cursor)
-            except RpcFailedError as error:
-                results[cursor.stream, cursor.partition] = error.status
 
         responses = await self._requests.ask_leaders(
             CURSORS_STREAM, parts, kind, question, RESPONSE_TIMEOUT, retry=False
@@ -83,14 +69,9 @@ class CursorBatchRouter:
             for answer in responses.answers
             for result in answer.results
         }
-        declined: list[BatchedCursor] = []
         for number, response in responses.pending.items():
-            if isinstance(response, NoResponse) and response.declined:
-                declined += parts[number].values()
-            else:
-                status = _unavailable(number, f"its leader does not answer: {response}")
-                results |= {(cursor.stream, cursor.partition): status for cursor in parts[number].values()}
-        await visit_all(ask_singly, declined, keep_going=True)
+            status = _unavailable(number, f"its leader does not answer: {response}")
+            results |= {(cursor.stream, cursor.partition): status for cursor in parts[number].values()}
         return results
 
     async def _answer(self, handle: _Handler, batch: CursorBatch) -> CursorResults:

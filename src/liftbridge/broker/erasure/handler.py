@@ -266,9 +266,7 @@ class EraseHandler:
         others = [
             broker.id
             for broker in state.brokers.values()
-            if broker.id not in metadata.replicas
-            and state.registry.alive(broker.id)
-            and broker.feature_level >= FeatureLevel.ERASURE_HISTORY
+            if broker.id not in metadata.replicas and state.registry.alive(broker.id)
         ]
         former = dict[str, internal_pb2.ErasureAnswer]()
 
@@ -346,10 +344,7 @@ class EraseHandler:
             broker: each.set_aside for broker, each in answers.items() if each.set_aside and not offsets
         }
         whole_key = b""
-        state = self._controller.state
-        if state.in_effect(FeatureLevel.ERASURE_HISTORY) and (
-            offsets or has_room_for_keys(state.streams.values())
-        ):
+        if offsets or has_room_for_keys(self._controller.state.streams.values()):
             leader = answers[metadata.leader]
             last = max([leader.removed_end - 1, *offsets])
             whole_key = WHOLE_KEY.pack(last, *hashes_of_key(request.key), leader.time)
@@ -416,12 +411,7 @@ class EraseHandler:
                 )
 
     async def copy_erased_keys(self, stream: StreamRecord, partition: int, whole_keys: bytes) -> None:
-        """Repeat the `whole_keys` of an original stream, like `copy_erasures`.
-
-        Before the upgrade is finished, a restore does without them, because its messages lack these keys.
-        """
-        if not self._controller.state.in_effect(FeatureLevel.ERASURE_HISTORY):
-            return
+        """Repeat the `whole_keys` of an original stream, like `copy_erasures`."""
         request = cluster_pb2.DeleteMessagesRequest(
             stream=stream.name, stream_id=str(stream.stream_id), partition=partition
         )
@@ -493,7 +483,6 @@ class EraseHandler:
         if metadata.erasures.offsets and len(metadata.erasures.offsets) + len(offsets) > KEPT:
             states = await self._states(stream, metadata, (), 0)
         confirmed = min((state.confirmed for state in states.values()), default=0)
-        keeps_history = self._controller.state.in_effect(FeatureLevel.ERASURE_HISTORY)
         return EraseMessagesOperation(
             stream.name,
             stream.stream_id,
@@ -504,8 +493,8 @@ class EraseHandler:
             tuple(states),
             ids_at(plan.ids, offsets),
             keys_at(plan.keys, offsets),
-            keeps_earlier=keeps_history,
-            inherited=plan.inherited if keeps_history else b"",
+            keeps_earlier=True,
+            inherited=plan.inherited,
         )
 
     async def _states(

@@ -33,10 +33,9 @@ from liftbridge.core.metadata.health import Condition, HealthEvent, Verdict, jud
 from liftbridge.core.metadata.replica_operations import LeaderChange
 from liftbridge.core.metadata.successors import successors
 from liftbridge.proto.internal_pb2 import ServerCondition
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.wakeup import Wakeup
 
-# A server declines this request while it opens its logs, and so does release 0.7.0.
+# A server declines this request while it opens its logs.
 CONDITION = PeerRequest("server.condition", NOTHING, ServerCondition)
 CONDITION_TIMEOUT = 2.0
 
@@ -123,9 +122,7 @@ class SteppingAside:
         if silent and not others:
             return self._health.impairment  # a network that has become even slower is no recovery
         monitor.round_trip = min(round_trips)
-        finding = judge(monitor.own_condition(), others, self._health.impairment)
-        is_supported = self._controller.state.in_effect(FeatureLevel.IMPAIRMENTS) or not finding.is_slowness
-        return finding if is_supported else Impairment.NONE
+        return judge(monitor.own_condition(), others, self._health.impairment)
 
     def _log_verdict(self) -> None:
         monitor = self._monitor
@@ -140,7 +137,7 @@ class SteppingAside:
         """Transfer the leaderships of this server whenever it is impaired, until cancelled."""
         with Handover() as handover:
             while True:
-                changes = await self._leaderships_to_give_up()
+                changes = self._leaderships_to_give_up()
                 handover.set_partitions(self._transfer.followers_of(changes))
                 if changes:
                     await self._transfer_for_one_poll(changes)
@@ -151,17 +148,12 @@ class SteppingAside:
                     await self._give_up_controller_role()
                 await self._found_impaired.wait()
 
-    async def _leaderships_to_give_up(self) -> list[LeaderChange]:
+    def _leaderships_to_give_up(self) -> list[LeaderChange]:
         """Return the transfers that the impairment of this server calls for."""
-        state = self._controller.state
-        own = self._controller.broker
         if not (impairment := self._health.impairment):
             return []
-        changes = successors(state, own, self._cluster.requests.linked(), impairment)
-        if changes and not state.in_effect(FeatureLevel.IMPAIRED_TRANSFER):
-            # The metadata may not show that others are impaired too.
-            return successors(state, own, await self._others.replacements(impairment), impairment)
-        return changes
+        controller = self._controller
+        return successors(controller.state, controller.broker, self._cluster.requests.linked(), impairment)
 
     async def _transfer_for_one_poll(self, changes: Sequence[LeaderChange]) -> None:
         """Transfer the partitions whose successors get all acked messages within a poll and a round trip."""

@@ -247,7 +247,7 @@ class UpstreamConnectionPool:
         await connection.ready()
         call = OutgoingPeerCall(endpoint, connection, PeerLinkKind.CLUSTER)
         handshake = LinkHandshake(HandshakeChannel(call), PeerLinkKind.CLUSTER, None, self._security.secrets)
-        other = await handshake.connect(server, 0)
+        other = await handshake.connect(server)
         connection.cancel(call.stream)
         if other is None or other.cluster_id != self._data.cluster_id:
             raise LinkError(f"the server at {connection.address} does not belong to this cluster")

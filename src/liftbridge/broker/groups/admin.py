@@ -34,7 +34,6 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import ClearSkipsOperation, SkipMessageOperation
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
 from liftbridge.protocol.reasons import Reason
@@ -118,7 +117,6 @@ class GroupAdmin:
         check_ids(groupId=name)
         if request.offset < 0:
             raise invalid(f"the offset {request.offset} is negative")
-        await self._controller.require_level(FeatureLevel.GROUPS, "skipping a message")
         await self._controller.refresh()
         positions = await self._positions(name)
         group = self._state.groups.get(name)

@@ -118,9 +118,16 @@ class ConsumerGroupManager:
             seen_join_index = join_index()
             replaced = seen_join_index if replace and not has_joined() else 0
             coordinator = self.election.choose()
-            basic = group_id, consumer_id, stream_names, coordinator, instance, replaced, handover_timeout_ms
-            join = JoinGroupOperation(*basic, work_timeout_ms)
-            return join if self._state.permits(join) else JoinGroupOperation(*basic)
+            return JoinGroupOperation(
+                group_id,
+                consumer_id,
+                stream_names,
+                coordinator,
+                instance,
+                replaced,
+                handover_timeout_ms,
+                work_timeout_ms,
+            )
 
         if instance:
             check_ids(instance=instance)

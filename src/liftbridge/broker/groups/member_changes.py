@@ -21,7 +21,6 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.operations import ChangeMembersOperation, MemberChange, Operation
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import contained
@@ -97,7 +96,7 @@ class MemberChangeQueue:
 
     def _take_batch(self, group_id: str) -> list[_QueuedChange]:
         queue = self._queues.pop(group_id)
-        room = FULL_BATCH_SIZE if self._controller.state.in_effect(FeatureLevel.GROUPS) else 1
+        room = FULL_BATCH_SIZE
         batch: dict[str, _QueuedChange] = {}
         for change in queue:
             if batch.setdefault(change.consumer_id, change) is change:

@@ -59,7 +59,6 @@ class StreamKeying:
         controller.state.check(operation := edit(controller.state))
         stream = controller.state.stream(operation.name)
         checked = dict[int, int]()
-        await controller.require_level(operation.level, "keyed streams")
         if stream.settings.is_keyed:
             await self._check(stream, checked)  # version 0.5 had no fence, and may have missed a key
             return await controller.change(edit)

@@ -18,7 +18,6 @@ from dataclasses import dataclass, replace
 from liftbridge.broker.metadata.state_machine import Decide
 from liftbridge.core.metadata import durability
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.features import check_in_effect
 from liftbridge.core.metadata.model import DurabilitySettings, MirrorRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation, DeleteStreamOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement, place
@@ -126,9 +125,6 @@ class StreamCatalog:
             replication_factor = min(replication_factor, replication_cap)
 
         def creation(state: ClusterState) -> CreateStreamOperation:
-            if settings.durability and not is_copy and name not in state.streams:
-                feature = f"the durability `{settings.durability}`"
-                check_in_effect(FeatureLevel.DURABILITY, state.feature_level, state.brokers.values(), feature)
             operation = self.build_creation(
                 state,
                 name=name,
@@ -149,8 +145,7 @@ class StreamCatalog:
                 defaults = replace(defaults, nats_zero_suffix=None)
             for setting, value in defaults.given().items():
                 if value and getattr(settings, setting) is None:
-                    complete = replace(operation, settings=replace(operation.settings, **{setting: value}))
-                    operation = complete if state.permits(complete) else operation
+                    operation = replace(operation, settings=replace(operation.settings, **{setting: value}))
             return operation
 
         return _stream(await self._change(creation))
@@ -217,9 +212,6 @@ class StreamCatalog:
         guarantees = durability.guarantees_for(
             settings, self._config.guarantees_of(settings), state.feature_level
         )
-        if not state.in_effect(FeatureLevel.DURABILITY):
-            # Older servers would drop the setting, but they keep the replicas and the minimum ISR.
-            settings = replace(settings, durability=None)
         # Programs repeat the creation at every start, and must get the same answer while a broker is down or
         # drained. As in the original API, only an impossible replication factor is reported before the name.
         if -1 <= replication_factor <= members:

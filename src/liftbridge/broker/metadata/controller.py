@@ -211,7 +211,7 @@ class MetadataController:
         `decide` sees all operations that were committed before this call. It is not called again after it has
         returned an operation. Errors that it raises are passed on. Otherwise this returns and raises as
         `propose` does. If the operation needs a feature level that is not in effect yet, it is refused
-        (`require_level`).
+        (`_require_level`).
 
         Arguments:
             decide: None commits nothing, and only makes `state` current.
@@ -247,7 +247,7 @@ class MetadataController:
                     if leads and not needs_upgrade:
                         return (await self._commit(operation)).unwrap()
                 if needs_upgrade:
-                    await self.require_level(operation.level, "this change")
+                    await self._require_level(operation.level)
                     continue  # the upgrade is finished, and this server did not know it yet
                 # The controller commits the operation. Wait until it is applied here too.
                 with trio.CancelScope(deadline=deadline):
@@ -290,15 +290,15 @@ class MetadataController:
     def _needs_upgrade(self, operation: Operation) -> bool:
         """Whether an operation needs a feature level that all brokers support but that is not yet in
         effect."""
-        if isinstance(operation, FinishUpgradeOperation) or self.state.permits(operation):
+        if isinstance(operation, FinishUpgradeOperation) or self.state.in_effect(operation.level):
             return False
         return operation.level <= supported_level(self.state.brokers.values())
 
-    async def require_level(self, level: int, feature: str) -> None:
-        """Raise MetadataError unless the level that a client needs for `feature` is in effect."""
+    async def _require_level(self, level: int) -> None:
+        """Raise MetadataError unless the level that a client's change needs is in effect."""
         if not self.state.in_effect(level):
             await self.refresh()
-            check_in_effect(level, self.state.feature_level, self.state.brokers.values(), feature)
+            check_in_effect(level, self.state.feature_level, self.state.brokers.values())
 
     async def _decide(self, decide: Decide, deadline: float = math.inf) -> Operation | None:
         """Call `decide` on the current metadata and return its result. Raises MetadataError,

@@ -50,7 +50,6 @@ from liftbridge.broker.services import BaseServerService, ServerProblem, Service
 from liftbridge.broker.time_slices import BurstLogger
 from liftbridge.net.nats.backlog import Traffic
 from liftbridge.protocol.conditions import StatusCondition
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -179,13 +178,10 @@ class PartitionService(BaseServerService):
 
 
 def _configure_logs(services: ServiceRegistry) -> None:
-    """Tell the logs how many files they may keep open, and which features the cluster allows."""
+    """Tell the logs how many files they may keep open, and how to write while the disk is full."""
     storage = services[StorageService]
-    state = services[ClusterService].controller.state
     storage.log_resources.open_files.capacity = _max_open_logs()
     storage.log_resources.with_reserve = partial(write_with_reserve, services.data.path)
-    storage.log_resources.may_shift = partial(state.in_effect, FeatureLevel.SHIFT)
-    storage.write_ahead.is_allowed = partial(state.in_effect, FeatureLevel.WRITE_AHEAD)
 
 
 def _max_open_logs() -> int:

@@ -277,11 +277,7 @@ class PeerControlLink(PeerLink):
 
     def _priority_of(self, answer: bytes) -> MessagePriority:
         is_bulk = isinstance(answer, BulkAnswer) and len(answer) >= link_limits.MIN_BULK_BYTES
-        return (
-            MessagePriority.BULK_ANSWERS
-            if is_bulk and self.other.interleaves_bulk
-            else MessagePriority.REQUESTS
-        )
+        return MessagePriority.BULK_ANSWERS if is_bulk else MessagePriority.REQUESTS
 
     # Responses from the other server
 

@@ -31,25 +31,17 @@ class LinkToLeader(LinkToLeaderBase, PeerLink):
 
     def __init__(self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle) -> None:
         PeerLink.__init__(self, messages, other, read_cycle)
-        LinkToLeaderBase.__init__(self, self.output, link_limits.CREDIT, link_limits.MAX_PAYLOAD_BYTES)
-
-    def _add_periodic_records(self) -> None:
-        self.return_credit()
+        LinkToLeaderBase.__init__(self, self.output, link_limits.MAX_PAYLOAD_BYTES)
 
 
 class LinkToFollower(LinkToFollowerBase, PeerLink):
-    """The leader's end of a replication link. Its user must set `receiver` before it first waits.
-
-    `credit` is what the follower has announced in the handshake.
-    """
+    """The leader's end of a replication link. Its user must set `receiver` before it first waits."""
 
     kind = PeerLinkKind.DATA
 
-    def __init__(
-        self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle, credit: int
-    ) -> None:
+    def __init__(self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle) -> None:
         PeerLink.__init__(self, messages, other, read_cycle)
-        self.window = LinkWindow() if other.interleaves_bulk else LinkWindow(credit, whole_batches=True)
+        self.window = LinkWindow()
         LinkToFollowerBase.__init__(self, self.output, other.server_id, self.window.size, link_limits.QUANTUM)
         self._mark = -math.inf
         self._follow_window()
@@ -71,8 +63,7 @@ class LinkToFollower(LinkToFollowerBase, PeerLink):
         self.round_trip = self.window.round_trip
         self.mark_step = self.window.step
         self.turns.quantum = min(self.mark_step, link_limits.QUANTUM)
-        if self.other.interleaves_bulk:
-            self.max_whole = max(2 * self.mark_step, link_limits.MIN_SPLIT_BYTES)
+        self.max_whole = max(2 * self.mark_step, link_limits.MIN_SPLIT_BYTES)
         if self.position - self.marked >= self.mark_step:  # the window has shrunk
             self.send_mark()
 

@@ -30,6 +30,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from liftbridge import __version__
 from liftbridge.broker.datadir.identity import DataDirectoryError, check_server_id
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
 from liftbridge.proto import internal_pb2
@@ -42,9 +43,11 @@ from .model import HandshakeError, LinkRefusalReason, PeerLinkKind, ServerIdenti
 VERSION = 1
 """The version of the handshake and of the basic protocol. Other versions are refused. Backward-compatible
 additions increase `LEVEL` instead."""
-LEVEL = 2
-"""The protocol level that this server announces. Releases before 0.9.0 have level 1, and lack what
-`ServerIdentity.interleaves_bulk` describes."""
+LEVEL = 3
+"""The protocol level that this server announces."""
+MIN_LEVEL = 2
+"""The level of release 0.9.0. A server with a lower one can tell its identity, but gets no link."""
+_CREDIT = 8 << 20  # release 0.9.0 requires this field of a hello, although it does not use it
 _NONCE_BYTES = 32
 _CONTEXT = b"liftbridge link\0"
 _CONNECTS = b"connects"
@@ -80,16 +83,14 @@ class LinkHandshake:
         self._transcript = b""
         self._revisions = revisions
         self._revision = self._known_revision = 0  # data directory revisions sent by the other server
-        self.window = 0
-        """The initial replication credit that the connecting server has granted, in bytes."""
 
-    async def connect(self, expected_id: str, window: int) -> ServerIdentity | None:
+    async def connect(self, expected_id: str) -> ServerIdentity | None:
         """Perform the handshake as the connecting server. Returns the identity of the other server, or None
         if it has no cluster.
 
         Raises HandshakeError and the errors of `messages`.
         """
-        sent, received, other = await self._exchange_first_messages(expected_id, window)
+        sent, received, other = await self._exchange_first_messages(expected_id)
         self._check_claim(other, expected_id)
         self._bind(sent, received)
         await self._prove(_CONNECTS, self._secrets)
@@ -103,19 +104,17 @@ class LinkHandshake:
 
         Raises as `connect` does.
         """
-        _, _, other = await self._exchange_first_messages(expected_id, 0)
+        _, _, other = await self._exchange_first_messages(expected_id)
         self._check_claim(other, expected_id)
         return other
 
-    async def _exchange_first_messages(
-        self, expected_id: str, window: int
-    ) -> tuple[bytes, bytes, ServerIdentity | None]:
+    async def _exchange_first_messages(self, expected_id: str) -> tuple[bytes, bytes, ServerIdentity | None]:
         """Exchange the first two messages. Returns them, and the identity that the other server claims."""
         hello = internal_pb2.PeerHello(
             version=VERSION,
             wanted=expected_id,
             nonce=secrets.token_bytes(_NONCE_BYTES),
-            window=window,
+            window=_CREDIT,
             level=LEVEL,
         )
         if self._revisions is not None:
@@ -165,7 +164,6 @@ class LinkHandshake:
         other = _identity(hello.own, hello.level) if hello.HasField("own") else None
         if other is None and self._purpose is not PeerLinkKind.CLUSTER:
             raise HandshakeError(LinkRefusalReason.MALFORMED, "a server has to identify itself")
-        self.window = hello.window
         challenge = internal_pb2.PeerChallenge(
             version=VERSION, nonce=secrets.token_bytes(_NONCE_BYTES), level=LEVEL
         )
@@ -253,6 +251,12 @@ def check_identity(own: ServerIdentity, other: ServerIdentity) -> None:
             f"server {other.server_id} belongs to cluster {other.cluster_id} and server {own.server_id} to "
             f"{own.cluster_id}: servers of different clusters are not linked; give each cluster its own "
             "namespace",
+        )
+    if other.link_level < MIN_LEVEL:
+        raise HandshakeError(
+            LinkRefusalReason.VERSION,
+            f"server {other.server_id} runs a release before 0.9.0, which cannot be in one cluster with "
+            f"liftbridge {__version__}: upgrade that server",
         )
     if other.server_id == own.server_id:
         raise HandshakeError(

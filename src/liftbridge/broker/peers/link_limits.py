@@ -65,11 +65,6 @@ QUEUE_BYTES = (1 * MIB, 8 * MIB, 16 * MIB, 8 * MIB, 0)
 INITIAL_WINDOW = 256 * KIB
 MAX_WINDOW = 64 * MIB
 """The first and the largest size of a link's window, which follows its rate and round trip."""
-MIN_CREDIT = 64 * KIB
-CREDIT = 8 * MIB
-MAX_CREDIT = 256 * MIB
-"""The credit that a follower may announce, and the one that it does. It is the fixed window of a leader from
-before 0.9.0, and the largest window for a follower from before 0.9.0."""
 MIN_SPLIT_BYTES = 64 * KIB
 """A larger batch is sent in pieces if it would also occupy the link for more than about 12 ms."""
 QUANTUM = 256 * KIB

@@ -2,10 +2,7 @@
 
 The sender puts *marks* between its messages, and the other server echoes each one as soon as it reads it. An
 echo confirms everything that was sent before its mark, and serves as the window's probe. It does not wait for
-a disk, so it measures only the link. Servers of all supported releases echo marks.
-
-A follower from before 0.9.0 gets large batches whole, so no mark can be sent inside one. On a narrow link,
-the measured round trip then includes the time of a batch, which the window must not count twice.
+a disk, so it measures only the link.
 
 Invariant: if a sender marks whenever it has sent `step` bytes since the last mark, an echo is on its way
 whenever the window is full.
@@ -27,28 +24,20 @@ _STEP_SECONDS = 0.00625
 _MIN_STEP_BYTES = 4096
 # Older marks are forgotten, because the echo of a later one confirms their bytes too.
 _MAX_MARKS = 1024
-# The horizon has two round trips, and so counts the batch within a round trip twice. One is enough. Half a
-# batch more is left out, because the sender starts a whole batch as long as any credit remains.
-_SURPLUS_BATCHES = 1.5
-# This lets a second batch start, which keeps the link busy while the first one is being confirmed.
-_MIN_BATCHES = 1.5
 
 
 class LinkWindow:
     """The window of one direction of a link. Positions count the bytes sent since the link was opened."""
 
-    def __init__(self, maximum: int = link_limits.MAX_WINDOW, *, whole_batches: bool = False) -> None:
-        self._rule = AdaptiveWindow(link_limits.INITIAL_WINDOW, maximum)
+    def __init__(self) -> None:
+        self._rule = AdaptiveWindow(link_limits.INITIAL_WINDOW, link_limits.MAX_WINDOW)
         self._marks: deque[tuple[float, int]] = deque(maxlen=_MAX_MARKS)  # with their positions
         self._confirmed = 0
         self._probe: float | None = None
-        self._whole_batches = whole_batches
-        self._timed_batch = 0  # the size of the batch whose time is part of the round trip
 
     @property
     def size(self) -> int:
-        size, batch = self._rule.size, self._timed_batch
-        return min(size, int(max(size - _SURPLUS_BATCHES * batch, _MIN_BATCHES * batch)))
+        return self._rule.size
 
     @property
     def limit(self) -> int:
@@ -83,12 +72,8 @@ class LinkWindow:
         position = self._confirmed
         while self._marks and self._marks[0][0] <= mark:
             position = self._marks.popleft()[1]
-        delivered = position - self._confirmed
-        self._rule.on_delivered(delivered, now)
+        self._rule.on_delivered(position - self._confirmed, now)
         self._confirmed = position
         if self._probe is not None and self._probe <= mark:
             self._probe = None
-            before = self._rule.round_trip
             self._rule.end_probe(now)
-            if self._whole_batches and self._rule.round_trip != before:
-                self._timed_batch = delivered

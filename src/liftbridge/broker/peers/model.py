@@ -19,7 +19,7 @@ class ServerIdentity:
         led: whether the server currently knows a controller.
         feature_level: the level in effect according to its metadata. None for a release before 0.9.0.
         link_level: the `LEVEL` that it has announced in a handshake (`handshake.py`).
-        settings: its values of the settings that servers should share. Empty for a release before 0.9.0.
+        settings: its values of the settings that servers should share.
         has_old_secret: whether it has proven only what this server accepts during a transition.
     """
 
@@ -34,9 +34,9 @@ class ServerIdentity:
     has_old_secret: bool = field(default=False, compare=False)
 
     @property
-    def interleaves_bulk(self) -> bool:
-        """Whether the server accepts other messages between the pieces of a large batch or response."""
-        return self.link_level >= 2
+    def waits_for_minimum_level(self) -> bool:
+        """Whether the server serves nothing below `FeatureLevel.MINIMUM`. Release 0.9.0 would serve."""
+        return self.link_level >= 3
 
 
 class AddressBook(Protocol):

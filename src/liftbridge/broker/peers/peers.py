@@ -411,7 +411,7 @@ class PeerLinkManager:
         with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
             try:
                 handshake = self._handshake(messages, purpose, own)
-                other = await handshake.connect(server_id, link_limits.CREDIT)
+                other = await handshake.connect(server_id)
             except LinkError as error:
                 if error.refused is not None:
                     raise HandshakeError(error.refused, str(error)) from error
@@ -481,11 +481,7 @@ class PeerLinkManager:
             self._check(own, other, call, has_secret=bool(handshake.proven_secret))
             link: PeerLink
             if purpose is PeerLinkKind.DATA:
-                if not link_limits.MIN_CREDIT <= handshake.window <= link_limits.MAX_CREDIT:
-                    raise HandshakeError(
-                        LinkRefusalReason.MALFORMED, f"a window of {handshake.window} bytes is out of range"
-                    )
-                link = LinkToFollower(messages, other, self.read_cycle, handshake.window)
+                link = LinkToFollower(messages, other, self.read_cycle)
             elif purpose is PeerLinkKind.PUBLISH:
                 call.raise_max_message(link_limits.MAX_PAYLOAD_BYTES)
                 link = PublishLink(messages, other, self.read_cycle)

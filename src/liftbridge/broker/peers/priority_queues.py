@@ -32,7 +32,6 @@ class MessagePriority(IntEnum):
     ENTRIES = 2
     SNAPSHOTS = 3
     BULK_ANSWERS = 4
-    """Only for a server that `interleaves_bulk`."""
 
 
 _MAX_MESSAGE_BYTES = {

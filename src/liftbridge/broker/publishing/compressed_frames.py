@@ -4,8 +4,6 @@ A compressed frame is `_MARK` and one Zstandard frame, which contains parts or r
 (`native/wire/parts.pxi`). No other frame begins like that: a part begins with the UUID of its stream, and a
 result with an attempt id, which counts from 1.
 
-Invariant: frames are compressed only once `FeatureLevel.COMPRESSED_FRAMES` is in effect.
-
 Tests: tests/virtual/test_virtual_compression.py.
 """
 

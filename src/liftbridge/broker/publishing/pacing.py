@@ -7,9 +7,7 @@ wait for commits, and a partition that cannot commit would close the link for al
 When the window is full, parts stay in their lanes, which take turns, small parts first. A lane that waits
 for a narrow link admits only quiet calls (`native/wire/shares.pxi`), so a backlog stays with its client.
 
-Invariants:
-- Probes are sent only once `FeatureLevel.PACED_PUBLISHES` is in effect.
-- A lane waits only while a probe is unanswered.
+Invariant: a lane waits only while a probe is unanswered.
 
 Tests: tests/virtual/test_virtual_bulk_publishers.py.
 """

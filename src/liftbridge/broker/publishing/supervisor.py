@@ -28,7 +28,6 @@ from liftbridge.core.metadata.impairments import better_leaders
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.native._wire import TARGET_DELAY, FrameWriter, LaneSupervisorBase, PartReceiver, PublishLane
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import contained, run_contained
@@ -86,9 +85,7 @@ class LaneSupervisor(LaneSupervisorBase):
 
     def _on_change(self) -> None:
         """Make all lanes locate their leaders again, because the metadata or a link has changed."""
-        state = self._state
-        brokers = state.brokers
-        self._lanes.carries_inboxes = state.in_effect(FeatureLevel.FORWARDED_INBOXES)
+        brokers = self._state.brokers
         self._publisher.routes.may_be_stale = len(brokers) > 1
         self._transport.close_links(lambda server: server in brokers and brokers[server].alive)
         self._lanes.version += 1
@@ -118,16 +115,13 @@ class LaneSupervisor(LaneSupervisorBase):
         lane.leader = leader
         lane.writer = writer
         link = None if writer is None else self._transport.writers.get(leader)
-        is_paced = self._state.in_effect(FeatureLevel.PACED_PUBLISHES)
-        lane.use_pacer(link.pacer if link is not None and is_paced else None)
+        lane.use_pacer(None if link is None else link.pacer)
 
     def _link_writer(self, leader: str, stream: StreamRecord | None) -> FrameWriter | None:
         if stream is None or (writers := self._transport.writers.get(leader)) is None:
             return None
         is_compressed = (stream.settings.compression or self._default_compression) != "none"
-        # No server can be rolled back once the level is in effect.
-        can_expand = self._state.in_effect(FeatureLevel.COMPRESSED_FRAMES)
-        return writers.compressing if is_compressed and can_expand else writers.plain
+        return writers.compressing if is_compressed else writers.plain
 
     def explain_timeout(self, lane: PublishLane) -> str:
         """Return why the parts of a lane get no response.
@@ -165,7 +159,7 @@ class LaneSupervisor(LaneSupervisorBase):
         The sender refuses it if it knows the partition as readonly too, because this server may be stale.
         """
         replica = self._replicas.replica((uuid.UUID(bytes=stream_id), partition))
-        if replica is None or not self._state.in_effect(FeatureLevel.IMPAIRMENTS):
+        if replica is None:
             return ""
         if replica.metadata.readonly:
             return f"the leader of partition {partition} does not know yet that it is writable"

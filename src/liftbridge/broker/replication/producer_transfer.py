@@ -41,9 +41,7 @@ SAVED_PRODUCERS = PeerRequest("replication.producers", Codec(_encode_key, _decod
 async def ask_producers(requests: RequestRouter, server: str, key: PartitionKey) -> bytes | None:
     """Return a server's saved table of a partition, b"" if it has none, or None if it does not answer."""
     answer = await requests.ask(server, SAVED_PRODUCERS, key, TIMEOUT)
-    if isinstance(answer, NoResponse):
-        return b"" if answer.declined else None  # releases before 0.8.0 decline
-    return answer
+    return None if isinstance(answer, NoResponse) else answer
 
 
 async def answer_producers(

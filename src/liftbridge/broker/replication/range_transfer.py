@@ -32,7 +32,7 @@ READ_DEPARTING = PeerRequest(
     "replicas.read_departing", internal_pb2.ReadRange, internal_pb2.RangeAnswer, is_bulk=True
 )
 REQUEST_TIMEOUT = 10.0
-RESPONSE_BYTES = 2 << 20  # unless the request names a size, which releases before 0.9.0 ignore
+RESPONSE_BYTES = 2 << 20  # unless the request names a size
 MAX_RESPONSE_BYTES = 16 << 20
 
 _Source = TypeVar("_Source", bound=RangeSource)

@@ -38,7 +38,6 @@ from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import cluster_pb2, internal_pb2, positions_pb2
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
 
@@ -147,11 +146,7 @@ class DescribeReadersHandler:
         members = {each.id for each in self._state.brokers.values() if each.state is not BrokerState.REMOVED}
         leaders = {partition.leader for partition in stream.partitions}
         responses = await ask_live(
-            self._cluster,
-            sorted({self._controller.broker, *members}),
-            PUBLISHERS,
-            request,
-            FeatureLevel.PUBLISHERS,
+            self._cluster, sorted({self._controller.broker, *members}), PUBLISHERS, request
         )
         sources = cluster_pb2.MessageSources()
         has_all_leaders = "" not in leaders

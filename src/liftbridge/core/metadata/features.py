@@ -32,16 +32,7 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
 # What the levels above the minimum enable, as the status of an unfinished upgrade lists it.
-_FEATURES = (
-    (
-        FeatureLevel.GROUPS,
-        "keeping the partitions of a broken Consume call for its timeout, committing without a slow or full "
-        "server",
-    ),
-    (FeatureLevel.GROUPS, "skipping a message for a group"),
-    (FeatureLevel.DURABILITY, "the durability replicated"),
-    (FeatureLevel.SAFE_DEFAULTS, "requiring a majority of the replicas in existing streams"),
-)
+_FEATURES = ((FeatureLevel.SAFE_DEFAULTS, "requiring a majority of the replicas in existing streams"),)
 
 
 def check_level(operation: Operation, level: int, brokers: Iterable[RegisteredBroker]) -> None:
@@ -63,22 +54,22 @@ def check_level(operation: Operation, level: int, brokers: Iterable[RegisteredBr
         _check_support(needed, (broker for broker in brokers if not _is_removed(operation, broker)))
 
 
-def _check_support(level: int, brokers: Iterable[RegisteredBroker], feature: str = "this") -> None:
-    """Raise FAILED_PRECONDITION if a broker does not support the level that a feature needs."""
+def _check_support(level: int, brokers: Iterable[RegisteredBroker]) -> None:
+    """Raise FAILED_PRECONDITION if a broker does not support the level that a change needs."""
     for broker in brokers:
         if broker.feature_level < level and broker.state is not BrokerState.REMOVED:
             raise _failed(
-                f"broker {broker.id!r} runs a version of liftbridge that does not know {feature} yet "
+                f"broker {broker.id!r} runs a version of liftbridge that does not know this yet "
                 f"(feature level {broker.feature_level}, needed is {level}); upgrade that broker first"
             )
 
 
-def check_in_effect(level: int, in_effect: int, brokers: Iterable[RegisteredBroker], feature: str) -> None:
-    """Raise FAILED_PRECONDITION if a feature needs a level that only a finished upgrade provides."""
+def check_in_effect(level: int, in_effect: int, brokers: Iterable[RegisteredBroker]) -> None:
+    """Raise FAILED_PRECONDITION if a change needs a level that only a finished upgrade provides."""
     if level > in_effect:
-        _check_support(level, brokers, feature)
+        _check_support(level, brokers)
         raise _failed(
-            f"the upgrade of the cluster has to be finished for {feature}; "
+            "the upgrade of the cluster has to be finished for this change; "
             "`liftbridge cluster upgrade finish` does that, and rules out a rollback"
         )
 
@@ -88,7 +79,7 @@ def step_to_minimum(brokers: Iterable[RegisteredBroker], incarnation: uuid.UUID)
 
     A broker that is registered with a lower level would block that, and may be gone for good. It is therefore
     registered again on its behalf, as a process `incarnation` that supports just the minimum level. That is
-    true of any process that can still register, and releases 0.7.0 and 0.8.0 apply it in the same way.
+    true of any process that can still register, and release 0.9.0 applies it in the same way.
 
     The registration claims no loss, so the broker's replicas stay eligible as if it had been fenced. A broker
     that does return reports its losses in its own registration, before it can lead.

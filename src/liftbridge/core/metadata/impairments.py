@@ -13,8 +13,8 @@ itself, because only it knows what it has acked, and leaves each of those ISRs w
 A slow disk does not matter to a stream whose acks wait for no sync, and nothing matters to a paused
 partition. A slow broker to which a partition is moving joins the ISR last, so that the move completes.
 
-Below `FeatureLevel.IMPAIRED_TRANSFER`, applying the registration also replaces the broker as a leader, as
-in release 0.8.0 (`replace_impaired_leader`). It then states no impairment while that could happen to it.
+A registration that is replayed from below `FeatureLevel.IMPAIRED_TRANSFER` also replaces the broker as a
+leader, as it did in release 0.8.0 (`replace_impaired_leader`).
 
 Invariants:
 - A broker leaves an ISR exactly if its leader would not admit it (`is_needed`). So it returns as soon as
@@ -95,18 +95,6 @@ def replace_impaired_leader(
     impairment = ranker.brokers.impairment(partition.leader)
     successor = ranker.best(partition, better_leaders(partition, impairment, guarantees, ranker.brokers))
     return set_leader(partition, successor, index, guarantees) if successor else partition
-
-
-def could_be_replaced(broker: str, streams: Iterable[StreamRecord]) -> bool:
-    """Whether `replace_impaired_leader` could take a partition from a broker.
-
-    The ISR, the pause and the settings of a partition may all change before a registration is applied.
-    """
-    return any(
-        partition.leader == broker and len(partition.replicas) > 1
-        for stream in streams
-        for partition in stream.partitions
-    )
 
 
 def without_impaired_followers(

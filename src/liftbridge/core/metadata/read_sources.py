@@ -13,7 +13,6 @@ from collections.abc import Mapping
 
 from liftbridge.core.metadata.brokers import RegisteredBroker
 from liftbridge.core.metadata.model import PartitionRecord
-from liftbridge.protocol.feature_levels import FeatureLevel
 
 
 def nearer_replicas(
@@ -47,9 +46,7 @@ def preferred_followers(
 
     def is_fit(broker: RegisteredBroker) -> bool:
         duties = broker.duties
-        return (
-            duties.is_up_to_date and duties.may_join_isr and broker.feature_level >= FeatureLevel.ZONE_READS
-        )
+        return duties.is_up_to_date and duties.may_join_isr
 
     return [
         each

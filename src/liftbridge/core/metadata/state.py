@@ -128,9 +128,6 @@ class ClusterState:
         self._groups = ConsumerGroupTable()
         self._brokers = BrokerRegistry()
         self._feature_level = 0
-        # Only earlier releases use this, for the features that they allow below `EXPLICIT_UPGRADE`. It is
-        # kept so that all releases compute the same snapshot.
-        self._inherited_level = 0
         self._upgraded_index = 0
         self._balancing = False
 
@@ -182,14 +179,6 @@ class ClusterState:
     def in_effect(self, level: int) -> bool:
         """Whether the formats and operations of a feature level may be used. Once true, it stays true."""
         return self._feature_level >= level
-
-    def permits(self, operation: Operation) -> bool:
-        """Whether an operation's feature level is in effect, so that it needs no upgrade to be finished.
-
-        Code that proposes an operation without a user's request checks this first, and otherwise falls back
-        to an older operation.
-        """
-        return self.in_effect(operation.level)
 
     @property
     def deleted_ids(self) -> Collection[uuid.UUID]:
@@ -348,12 +337,8 @@ class ClusterState:
             operation = replace(operation, impairment=Impairment.NONE)
         record = self._brokers.apply(index, operation)
         after = supported_level(self.brokers.values())
-        if is_first and after >= FeatureLevel.EXPLICIT_UPGRADE:
-            self._inherited_level = after
-        elif after > before and after >= FeatureLevel.EXPLICIT_UPGRADE:
+        if not is_first and after > before and after >= FeatureLevel.EXPLICIT_UPGRADE:
             self._upgraded_index = index
-            if before < FeatureLevel.EXPLICIT_UPGRADE:
-                self._inherited_level = before
         return record
 
     def snapshot(self) -> bytes:
@@ -366,7 +351,6 @@ class ClusterState:
             groups=self._groups.encode(),
             brokers=self._brokers.encode(),
             feature_level=self._feature_level,
-            inherited_level=self._inherited_level,
             upgraded_index=self._upgraded_index,
             balancing=self._balancing,
             deletions=[
@@ -405,7 +389,6 @@ class ClusterState:
         # A snapshot does not record when each stream last changed, so all streams count as changed.
         restored._changed = dict.fromkeys([*restored._deleted, *restored._by_id], message.applied_index)
         restored._feature_level = message.feature_level
-        restored._inherited_level = message.inherited_level
         restored._upgraded_index = message.upgraded_index
         restored._balancing = message.balancing
         # Assign everything at once, so that no state is half restored.

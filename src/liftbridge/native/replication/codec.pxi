@@ -7,7 +7,7 @@
 #
 # A message is a sequence of records. Each starts with a byte for its kind, followed by fields of fixed size, little
 # endian. Batches are not part of a message: a data record says how many bytes follow the message, and both ends pass
-# these on unchanged. A follower of link level 2 also accepts the beginning of these bytes in advance, in pieces that
+# these on unchanged. The leader may send the beginning of these bytes in advance, in pieces that
 # each have a record of their own. The message after the data record then has only the rest.
 #
 # `ReplicationDataMessage.sent` and `FetchPosition.leader_time` are the same for all partitions of a link and must be
@@ -27,7 +27,7 @@ cdef enum:
     BEGINS = 2
     MOVES = 3
     FORGETS = 4
-    GRANTS = 5
+    GRANTS = 5  # followers of release 0.9.0 still send these, and leaders ignore them
     ACCEPTS = 1
     DIVERGES = 2
     BEGINS_AT = 3
@@ -89,7 +89,7 @@ cdef int64_t take_signed(Cursor* cursor, int size) except? -1:
 cdef int64_t take_number(Cursor* cursor, int size) except -1:
     cdef int64_t number = take_signed(cursor, size)
     if number < 0:
-        raise CodecError(f"{<uint64_t> number} is larger than any offset, epoch, session or credit")
+        raise CodecError(f"{<uint64_t> number} is larger than any offset, epoch or session")
     return number
 
 
@@ -171,12 +171,10 @@ cdef class FollowerUpdate:
 
     Attributes:
         fetches: pairs of a `LinkedPartition` and its fetch position, or None if the follower has forgotten it.
-        granted: bytes of credit.
         clock: the latest leader clock that the follower has received, or None.
     """
 
     cdef readonly list fetches
-    cdef readonly int64_t granted
     cdef readonly object clock
 
 
@@ -247,13 +245,6 @@ cdef class FollowerCodec(LinkCodec):
             return b""
         self.remove(partition)
         return struct.pack("<BI", FORGETS, partition.alias)
-
-    cpdef bytes grant(self, int64_t size):
-        """Encode a grant of `size` bytes of flow-control credit to the leader."""
-        cdef uint8_t record[9]
-        record[0] = GRANTS
-        put_number(record + 1, size, 8)
-        return record[:9]
 
     cpdef LeaderUpdate decode(self, bytes message):
         """Decode a message of the leader. Raises CodecError."""
@@ -371,10 +362,7 @@ cdef class LeaderCodec(LinkCodec):
         while cursor.at < cursor.end:
             kind = take_number(&cursor, 1)
             if kind == GRANTS:
-                number = take_number(&cursor, 8)
-                if number > INT64_MAX - update.granted:
-                    raise CodecError("a follower grants more credit than a link can have")
-                update.granted += number
+                take_number(&cursor, 8)
             elif kind == HAS_CLOCK:
                 update.clock = take_clock(&cursor)
             elif kind == DECLARES:

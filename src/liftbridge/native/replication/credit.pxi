@@ -164,24 +164,3 @@ cdef class CreditScheduler:
         elif self.credit > 0 and not self.queued:
             self.ends.clear()  # nobody had to wait for these bytes
         return 0
-
-
-@cython.final
-cdef class FlowCreditReturner:
-    """Returns credit to a leader of a release before 0.9.0, a quarter of `window` at a time. Others ignore it."""
-
-    cdef int64_t step, processed
-
-    def __init__(self, int64_t window):
-        self.step = max(1, window // 4)
-
-    cpdef bint dealt_with(self, int64_t size) noexcept:
-        """Count bytes that were appended or dropped. Returns whether credit is due to be returned."""
-        self.processed += size
-        return self.processed >= self.step
-
-    cpdef int64_t grant(self) noexcept:
-        """Return the credit for all bytes that were counted since the last call."""
-        cdef int64_t grant = self.processed
-        self.processed = 0
-        return grant

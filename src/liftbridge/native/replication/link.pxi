@@ -17,38 +17,28 @@ cdef class LinkToLeaderBase:
     """The base of `LinkToLeader`: the follower's end. It passes each message to its partition's `receiver`.
 
     Arguments:
-        window: the credit that a leader of a release before 0.9.0 begins with, in bytes.
         max_payload: the maximum size of the batches of one message.
     """
 
     cdef LinkOutput link_output
     cdef FollowerCodec codec
-    cdef FlowCreditReturner receipts
     cdef int64_t max_payload
     cdef LeaderUpdate announced  # the message that describes the next one, which is a payload
     cdef bytearray pieces  # the beginning of a payload
 
-    def __init__(self, LinkOutput output not None, int64_t window, int64_t max_payload):
+    def __init__(self, LinkOutput output not None, int64_t max_payload):
         self.link_output = output
         self.max_payload = max_payload
         self.codec = FollowerCodec()
-        self.receipts = FlowCreditReturner(window)
         self.pieces = bytearray()
 
     cpdef send(self, LinkedPartition partition, FetchPosition fetch):
         """Send a partition's fetch position, together with the other reports of this read cycle."""
         self.link_output.add_record(self.codec.fetch(partition, fetch))
-        self.return_credit()
 
     def forget(self, LinkedPartition partition not None) -> None:
         """Stop using the link for a partition. Messages that still arrive for it are dropped."""
         self.link_output.add_record(self.codec.forget(partition))
-
-    cpdef return_credit(self):
-        """Return the credit for all batches that were appended or dropped."""
-        cdef int64_t granted = self.receipts.grant()
-        if granted:
-            self.link_output.add_record(self.codec.grant(granted))
 
     def handle(self, bytes message not None) -> int:
         """Handle a message of the leader, and return how much work that was."""
@@ -78,8 +68,6 @@ cdef class LinkToLeaderBase:
                 partition.receiver.receive(item, message if item is described else b"")
         if update.clock is not None:
             self.link_output.add_record(self.codec.clock(update.clock))
-        if update.piece_start is None and self.receipts.dealt_with(update.payload):
-            self.return_credit()
         return work
 
     cdef add_piece(self, int64_t start, bytes piece):

@@ -136,7 +136,6 @@ cdef class LaneTable(FrameWriter):
     cdef public bint is_watched  # whether the supervisor calls `expire` regularly
     cdef readonly ShareTable shares
     cdef public bint batches_linger  # whether `batch.max.time` is set
-    cdef public bint carries_inboxes  # whether all leaders send acks to the inboxes that clients choose
     cdef readonly uint64_t answered, resent, dropped  # numbers of messages
 
     cdef PublishLane lane_of(self, StreamRoute route, int partition)

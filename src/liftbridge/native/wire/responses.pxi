@@ -323,7 +323,7 @@ cdef class CallResponses(PartOwner):
             raise MemoryError
         put_grpc_prefix(b, size)
         put_byte(b, (PUBLISH_RESPONSE_ACK_FIELD << 3) | 2)
-        put_byte(b, 0)  # old clients need an empty ack
+        put_byte(b, 0)  # clients of the original server need an empty ack
         put_field(b, PUBLISH_RESPONSE_ASYNC_ERROR_FIELD, error, len(error))
         put_field(b, PUBLISH_RESPONSE_CORRELATION_ID_FIELD, correlation, length)
         self.failed = True

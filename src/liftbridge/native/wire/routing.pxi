@@ -15,7 +15,7 @@ cdef enum:
 cpdef uint64_t stored_producer(uint64_t producer, bytes stream_id, uint64_t partitions, uint32_t partition) except 0:
     """Return the id under which a partition stores a producer's numbers per stream. This is part of the format.
 
-    It differs for each stream and partition, because an older server may record the copies of several in one stream.
+    It differs for each stream and partition, so that no two sequences of numbers share an id.
     """
     cdef uint64_t stream = 0
     memcpy(&stream, <const char*> stream_id, min(<size_t> len(stream_id), sizeof(stream)))

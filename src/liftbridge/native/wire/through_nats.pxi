@@ -1,5 +1,5 @@
-# Publishes the messages that cannot take a lane: those of `PublishToSubject` and of load-balance groups, and below
-# feature level 9 those whose client has chosen the ack inbox. acks.pxi receives their acks.
+# Publishes the messages that cannot take a lane: those of `PublishToSubject` and of load-balance groups. acks.pxi
+# receives their acks.
 #
 # They are never resent. Those that expect an ack still have parts, so that they are limited and time out alike.
 #
@@ -10,8 +10,6 @@ cdef enum:
 
 
 cdef inline bint goes_through_nats(const DecodedRequest* request, PublishLane lane) noexcept:
-    if request.inbox_length and not lane.table.carries_inboxes:
-        return True
     return lane.via_nats and not request.key_partitions  # only a lane can keep the order of numbers that have gaps
 
 

@@ -120,7 +120,7 @@ def run(data):
     read_cycle = ReadCycle()
     output = LinkOutput(lambda frame: True, lambda: None, print, read_cycle, 0)
     if data[:1] == b"\0":
-        link = LinkToLeaderBase(output, 1000, MAX_LENGTH)
+        link = LinkToLeaderBase(output, MAX_LENGTH)
         Follower(link)
     else:
         link = LeaderEnd(output, "f", 1000, 100)
@@ -139,7 +139,7 @@ def seeds():
     begun = follower.fetch(own, POSITION)
     ((partition, _),) = leader.decode(begun).fetches
     moved = follower.fetch(own, FetchPosition("f", 1, EPOCH, 1, 9, EPOCH, 9, 2))
-    reports = (begun, moved + follower.grant(80), follower.forget(own) + follower.clock(1.5))
+    reports = (begun, moved + b"\5" + bytes(8), follower.forget(own) + follower.clock(1.5))
     yield b"\1" + b"".join(map(message_frame, reports))
     answers = (
         FetchAcceptedResponse(EPOCH, 1, -1),

@@ -44,9 +44,6 @@ PROOF_POLL_INTERVAL = 0.05
 # The maximum number of partitions with a stalled leader that one heartbeat reports. Any others are reported
 # after these partitions have new leaders.
 STALLED_PER_HEARTBEAT = 1024
-# How a doubtful log is reported. A controller of release 0.7.0 would wait only for the eligible replicas if
-# it got the value 1.
-_AWAITS_ALL = 2
 
 
 class HeartbeatSender:
@@ -190,5 +187,5 @@ def _encode_position(replica: PartitionKey, position: LogEndPosition) -> interna
         synced_offset=position.synced_offset,
         lost=position.lost,
         damaged=position.damaged,
-        awaits=_AWAITS_ALL if position.doubtful else 0,
+        awaits=int(position.doubtful),
     )

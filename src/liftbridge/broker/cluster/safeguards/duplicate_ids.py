@@ -250,16 +250,12 @@ class DuplicateIdDetector:
         return not self._secrets.are_required or self._secrets.verify(message, self._covered) is not None
 
     def _error(self, other: internal_pb2.ServerRun) -> DuplicateIdError:
-        return DuplicateIdError(duplicate_text(self._server_id, _where(other)))
-
-
-def duplicate_text(server_id: str, where: str) -> str:
-    """Return the error text for two servers with the same id."""
-    return (
-        f"server {server_id} runs already, {where}, and this process has the same id, so each would receive "
-        "only some of the messages. If this data directory is a copy, start it after that server has "
-        "stopped, or with a separate NATS; otherwise use another --server-id with an empty directory"
-    )
+        return DuplicateIdError(
+            f"server {self._server_id} runs already, {_where(other)}, and this process has the same id, so "
+            "each would receive only some of the messages. If this data directory is a copy, start it after "
+            "that server has stopped, or with a separate NATS; otherwise use another --server-id with an "
+            "empty directory"
+        )
 
 
 def _decoded(payload: bytes) -> internal_pb2.ServerRun | None:

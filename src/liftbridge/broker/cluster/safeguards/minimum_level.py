@@ -32,12 +32,13 @@ from liftbridge import __version__
 from liftbridge.broker.cluster.bootstrap import ClusterSearchStatus
 from liftbridge.broker.cluster.discovery import ServerDiscovery
 from liftbridge.broker.cluster.known_servers import ServerAddressBook
-from liftbridge.broker.cluster.safeguards.level_survey import LevelSurvey, Standing
+from liftbridge.broker.cluster.safeguards.level_survey import Standing, survey
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.initial_journal import BootstrapError
 from liftbridge.broker.metadata.journal import JournalError
 from liftbridge.broker.metadata.stored_state import read_stored_state
+from liftbridge.broker.peers import PeerLinkManager
 from liftbridge.core.metadata.features import step_to_minimum
 from liftbridge.core.metadata.operations import Operation, OperationError, decode
 from liftbridge.core.metadata.state import ClusterState
@@ -46,8 +47,7 @@ from liftbridge.protocol.feature_levels import FeatureLevel, first_release_with
 from liftbridge.protocol.metadata_errors import MetadataError
 
 SURVEY_INTERVAL = 0.5
-# How often the first step asks a server of an earlier release that does not tell its level. Its link to an
-# earlier process of this server may have to time out first.
+# How often the first step asks a server whose standing is unclear.
 MAX_SURVEYS = 6
 _WITHOUT_MAJORITY = (
     f"feature level {FeatureLevel.MINIMUM} is not in effect yet, which needs a majority of the servers; "
@@ -75,14 +75,14 @@ class MinimumLevelGuard:
         data: DataDirectory,
         discovery: ServerDiscovery,
         address_book: ServerAddressBook,
-        survey: LevelSurvey,
+        peers: PeerLinkManager,
         search: ClusterSearchStatus,
         session: float,
     ) -> None:
         self._data = data
         self._discovery = discovery
         self._address_book = address_book
-        self._survey = survey
+        self._peers = peers
         self._search = search
         self._session = session
         # Whether the cluster is known to be past the point at which old servers could run in it.
@@ -112,7 +112,7 @@ class MinimumLevelGuard:
 
     async def _check(self, cluster_id: uuid.UUID, members: Collection[str], book: ServerAddressBook) -> None:
         for _ in range(MAX_SURVEYS):
-            standings = await self._survey.ask(cluster_id, {each: book.by_server(each) for each in members})
+            standings = await survey(self._peers, cluster_id, {n: book.by_server(n) for n in members})
             self._judge(standings, {Standing.OLD}, book, "Nothing was changed")
             if self._is_reached or all(each is Standing.WAITING for each in standings.values()):
                 return
@@ -127,7 +127,8 @@ class MinimumLevelGuard:
     ) -> None:
         """Record the result of a survey, and raise OldClusterError if it confirms that of the one before.
 
-        One survey is not enough, because 0.7.0 and 0.8.0 answer like an old server early in their start.
+        One survey is not enough, because a starting server of 0.9.0 knows a controller before it has
+        applied its journal.
         """
         self._is_reached |= Standing.REACHED in standings.values()
         before = self._old
@@ -137,7 +138,7 @@ class MinimumLevelGuard:
                 f"an earlier release runs on {', '.join(map(book.described, confirmed))}, with a feature "
                 f"level below {FeatureLevel.MINIMUM} in effect, and liftbridge {__version__} cannot run "
                 f"beside it. {consequence}. Either upgrade one server at a time to "
-                f"{first_release_with(FeatureLevel.MINIMUM + 1)} first, and run `liftbridge cluster upgrade "
+                f"{first_release_with(FeatureLevel.MINIMUM)} first, and run `liftbridge cluster upgrade "
                 f"finish`; or make a backup, stop all servers, and then start {__version__} on them, after "
                 "which they cannot go back"
             )
@@ -179,7 +180,7 @@ class MinimumLevelGuard:
         role = controller.consensus.role
         role_since = trio.current_time()
         while True:
-            standings = await self._survey.ask(cluster_id, {n: book.by_server(n) for n in book.anybody()})
+            standings = await survey(self._peers, cluster_id, {n: book.by_server(n) for n in book.anybody()})
             if controller.consensus.role != role:
                 role = controller.consensus.role
                 role_since = trio.current_time()

@@ -1,4 +1,4 @@
-"""Refuses to start a server whose NATS namespace has another cluster, or an old server with the same id.
+"""Refuses to start a server whose NATS namespace has another cluster.
 
 Invariant: another cluster ends a start only while no other server of this server's own cluster answers.
 
@@ -15,15 +15,12 @@ import trio
 
 from liftbridge.broker.cluster.bootstrap import FOREIGN_CLUSTER_CHECK_INTERVAL
 from liftbridge.broker.cluster.discovery import ServerAnnouncement, ServerDiscovery
-from liftbridge.broker.cluster.safeguards.duplicate_ids import DuplicateIdError, duplicate_text
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import BootstrapError
 from liftbridge.broker.metadata.raft_node import RaftNode
 from liftbridge.broker.peers import PeerLinkManager
 from liftbridge.core.metadata.recovery import replaces
 
-# How long servers of earlier versions need to answer a discovery request.
-OLD_VERSION_RESPONSE_TIMEOUT = 0.2
 # How long a restarted server waits for a response from its own cluster before it checks whether a different
 # cluster is using the namespace.
 OWN_CLUSTER_RESPONSE_TIMEOUT = 1.0
@@ -36,18 +33,6 @@ class NamespaceConflictDetector:
         self._data = data
         self._discovery = discovery
         self._peers = peers
-
-    async def refuse_duplicate(self, asked_at: float) -> None:
-        """Raise DuplicateIdError if a server of an earlier version runs with the same id.
-
-        Such a server responds only to discovery requests, so `duplicate_ids.py` does not detect it.
-        """
-        discovery = self._discovery
-        with trio.move_on_at(asked_at + OLD_VERSION_RESPONSE_TIMEOUT):
-            while not (discovery.nobody or discovery.unheard) and discovery.duplicate is None:
-                await discovery.wait_for_announcement()
-        if (other := discovery.duplicate) is not None:
-            raise DuplicateIdError(duplicate_text(other.server_id, f"at {other.host}:{other.port}"))
 
     async def refuse_second_cluster(self, asked_at: float) -> None:
         """Raise BootstrapError if another cluster runs in this namespace and this server's own does not.

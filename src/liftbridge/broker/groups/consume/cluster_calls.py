@@ -8,17 +8,15 @@ be allowed to make all of them.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
-from google.protobuf.message import Message
 
 from liftbridge.broker.cursors.batches import FETCH, SET, CursorBatchRouter, Results
-from liftbridge.broker.cursors.handler import CursorHandler
 from liftbridge.broker.forwarding.callers import USER_AGENT
 from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
@@ -38,25 +36,20 @@ from liftbridge.net.rpc import (
 from liftbridge.net.rpc.errors import reason_of
 from liftbridge.proto import api_pb2
 from liftbridge.proto.cluster_pb2 import PartitionInventory
-from liftbridge.proto.positions_pb2 import BatchedCursor, CursorBatch
+from liftbridge.proto.positions_pb2 import CursorBatch
 from liftbridge.protocol import reasons
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 from liftbridge.protocol.group_member import Member
 from liftbridge.protocol.group_partitions import OwnedPartition
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.protocol.names import API_SERVICE, GAPS_HEADER, STREAM_CREATED_HEADER
+from liftbridge.protocol.names import API_SERVICE, GAPS_HEADER
 from liftbridge.protocol.reasons import Reason
-
-TIMEOUT = 10.0
-
-Response = TypeVar("Response", bound=Message)
 
 
 class LocalHandlers(NamedTuple):
     """This server's own handlers. They raise WrongServerError if another server is responsible."""
 
     heartbeats: GroupHeartbeatHandler
-    cursors: CursorHandler
     subscriptions: SubscriptionHandler
     forwarder: RpcForwarder
 
@@ -90,9 +83,10 @@ class ClusterCalls:
         timeout = message.waitMs / 1000 + self.member.lease_duration / 3
         context = self._context("FetchConsumerGroupAssignments", timeout)
         response_type = api_pb2.FetchConsumerGroupAssignmentsResponse
-        return await self._unary(
-            context, message, partial(self._local.heartbeats.answer, message), response_type
-        )
+        local = partial(self._local.heartbeats.answer, message)
+        with trio.move_on_at(context.deadline), _as_rpc_errors():
+            return await self._local.forwarder.own_call(context, message, local, response_type)
+        raise rpc_error(Reason.DEADLINE_EXCEEDED, f"{context.method} got no answer in time")
 
     async def fetch_position(self, owned: OwnedPartition) -> int:
         """Return a partition's cursor. Concurrent callers share their requests."""
@@ -109,7 +103,7 @@ class ClusterCalls:
         batch = CursorBatch(cursor_id=self.member.cursor_id)
         for owned in self._unfetched:
             batch.cursors.add(stream=owned.stream, partition=owned.partition)
-        return await self._cursors.ask(FETCH, batch, self._fetch_cursor)
+        return await self._cursors.ask(FETCH, batch)
 
     async def store_positions(self) -> dict[OwnedPartition, RpcFailedError]:
         """Store the positions that have changed, and return the errors. Calls must not overlap."""
@@ -127,7 +121,7 @@ class ClusterCalls:
                 offset=offset,
                 stream_created=str(position.created),
             )
-        results = await self._cursors.ask(SET, batch, self._set_cursor) if changed else {}
+        results = await self._cursors.ask(SET, batch) if changed else {}
         errors = {}
         for owned, position, offset in changed:
             if isinstance(result := results[owned.key], int):
@@ -135,28 +129,6 @@ class ClusterCalls:
             else:
                 errors[owned] = RpcFailedError(result)
         return errors
-
-    async def _fetch_cursor(self, cursor: BatchedCursor) -> int:
-        message = api_pb2.FetchCursorRequest(
-            stream=cursor.stream, partition=cursor.partition, cursorId=self.member.cursor_id
-        )
-        context = self._context("FetchCursor", TIMEOUT)
-        local = partial(self._local.cursors.fetch, message, context)
-        return (await self._unary(context, message, local, api_pb2.FetchCursorResponse)).offset
-
-    async def _set_cursor(self, cursor: BatchedCursor) -> int:
-        message = api_pb2.SetCursorRequest(
-            stream=cursor.stream,
-            partition=cursor.partition,
-            cursorId=self.member.cursor_id,
-            offset=cursor.offset,
-            instance=self.member.instance,
-            asOwner=True,
-        )
-        context = self._context("SetCursor", TIMEOUT, (STREAM_CREATED_HEADER, cursor.stream_created))
-        local = partial(self._local.cursors.set, message, context)
-        await self._unary(context, message, local, api_pb2.SetCursorResponse)
-        return cursor.offset
 
     async def inventories(self, stream: str, partitions: Iterable[int]) -> Sequence[PartitionInventory]:
         """Return the inventories of the partitions whose leaders answer."""
@@ -186,17 +158,6 @@ class ClusterCalls:
                 await self._local.forwarder.own_subscription(
                     self.request, context, message, local, reader.read_remote
                 )
-
-    async def _unary(
-        self,
-        context: CallContext,
-        message: Message,
-        local: Callable[[], Awaitable[Response]],
-        response_type: type[Response],
-    ) -> Response:
-        with trio.move_on_at(context.deadline), _as_rpc_errors():
-            return await self._local.forwarder.own_call(context, message, local, response_type)
-        raise rpc_error(Reason.DEADLINE_EXCEEDED, f"{context.method} got no answer in time")
 
     def _context(self, method: str, timeout: float, *headers: tuple[str, str]) -> CallContext:
         caller = self.request.context

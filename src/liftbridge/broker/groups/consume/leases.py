@@ -29,7 +29,6 @@ from liftbridge.core.metadata.groups import GroupMemberRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.proto.positions_pb2 import LeaseRequest
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.group_member import HEARTBEAT_FRACTION, LEASE_FRACTION, Member
 from liftbridge.util.wakeup import Wakeup
 
@@ -65,8 +64,7 @@ class LeaseRenewer:
         if group is None or not member.is_settled(trio.current_time()):
             return
         record = group.members.get(member.consumer)
-        coordinator = self._state.brokers.get(group.coordinator)
-        if record is None or coordinator is None or coordinator.feature_level < FeatureLevel.GROUPS:
+        if record is None or group.coordinator not in self._state.brokers:
             return
         granted = frozenset(group.granted(record))
         if record.instance != member.instance or record.revoked or granted != member.assignment.granted:

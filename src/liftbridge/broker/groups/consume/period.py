@@ -70,7 +70,7 @@ class PeriodCheck:
         with suppress(RpcFailedError):
             known = {each.partition: each for each in await self._cluster.inventories(name, numbers)}
         for number in numbers:
-            if number in known and known[number].next >= 0:
+            if number in known:
                 inventory = Inventory.decode(name, known[number])
             else:
                 inventory = Inventory(name, number, replaced=[ReplacedMessages(Cause.UNKNOWN)])

@@ -7,7 +7,7 @@ leadership on (`leadership_transfer.py`).
 
 Invariants:
 - The choice changes only in favour of a replica that lacks fewer offsets, so a leadership does not move back
-  and forth. Servers before 0.8.0 do not answer, and are never preferred.
+  and forth.
 - A replica leads with its holes if no more complete one can.
 
 Tests: tests/virtual/test_virtual_refilling.py.

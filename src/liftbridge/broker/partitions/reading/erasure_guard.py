@@ -18,9 +18,6 @@ of groups. The exception is a leader that does not answer, which may go on witho
 of the removal names it. Commits deliver messages directly only under the first proof
 (`native/replication/delivery.pxi`).
 
-A leader of a release before 0.9.0 gives no proofs. Its followers deliver as they did with that release, so
-that a cluster without a controller stays readable during an upgrade.
-
 Invariant: a proof counts from the time of its request, so a stall while it is on its way voids it.
 
 Tests: tests/virtual/test_virtual_erasures.py, tests/virtual/test_virtual_follower_reads.py.
@@ -45,7 +42,6 @@ from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.reasons import Reason
 
 ERASURE_COUNT = PeerRequest("streams.erasure_count", internal_pb2.ErasureQuestion, internal_pb2.ErasureCount)
@@ -134,12 +130,10 @@ class ErasureGuard:
             leader = stream.partitions[number].leader
             question = internal_pb2.ErasureQuestion(stream_id=stream_id.bytes, partition=number)
             answer = await self._requests.ask(leader, ERASURE_COUNT, question)
-            if isinstance(answer, NoResponse):
-                is_proof = answer.declined and self._is_older(leader)
-            else:
-                stream = self._controller.state.stream_by_id(stream_id)
-                is_proof = answer.leads and stream is not None and _knows_all(stream, number, answer)
-            if is_proof:
+            stream = self._controller.state.stream_by_id(stream_id)
+            if isinstance(answer, NoResponse) or stream is None:
+                return
+            if answer.leads and _knows_all(stream, number, answer):
                 nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -149,10 +143,6 @@ class ErasureGuard:
             nursery.cancel_scope.cancel()
         now = trio.current_time()
         return now < expiry or now < self._lease.until
-
-    def _is_older(self, broker: str) -> bool:
-        record = self._controller.state.brokers.get(broker)
-        return record is not None and record.feature_level < FeatureLevel.ERASURE_HISTORY
 
     async def _answer(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasureCount:
         partition = self._replica((decode_stream_id(question.stream_id), question.partition))
@@ -187,7 +177,7 @@ class ErasureGuard:
         # A broker is fenced only after its lease has expired, and any later lease includes the removal.
         leased = set(filter(state.registry.alive, state.brokers))
         leases_end = trio.current_time() + _DRIFT_FACTOR * self._timeouts.lease
-        question = about_partitions(state, stream, [])  # servers of earlier releases answer this one too
+        question = about_partitions(state, stream, [])
         applied: set[str] = set()
 
         async def outwait(broker: str) -> None:
