@@ -91,6 +91,7 @@ nav:
       - reference/metrics.md
       - reference/limits.md
       - reference/errors.md
+      - reference/conditions.md
       - reference/messaging.md
       - reference/clients.md
       - reference/clusters.md
