@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from virtual_cluster.calls import all_values, create, poll, poll_for, rpc, send_all
+from virtual_cluster.calls import create, poll, poll_for, rpc, send_all
 from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet
@@ -77,26 +77,6 @@ async def test_compressed_stream_takes_about_its_stored_size_on_the_link(cluster
     await poll_for(5000, copied)
     (source,) = (await rpc("s1", "DescribeStreams", streams=[STREAM])).streams
     assert cluster.network.carried["s1", "m1"] < 2 * source.bytes[0]
-
-
-@scenario
-async def test_source_without_batches_or_compression_is_copied(cluster):
-    def as_older_server(target, data):
-        data = data.replace(b"/SubscribeBatches", b"/SubscribeUnknown")
-        seen.extend(
-            each for each in (b"SubscribeUnknown", b"grpc-encoding") if target == "s1" and each in data
-        )
-        return data.replace(b"liftbridge-compression", b"liftbridge-unsupported")
-
-    seen = []
-    await form_pair(cluster)
-    await create("s1")
-    await send_all("s1", values := [b"%d" % number * 1000 for number in range(5)])
-    cluster.network.rewrite = as_older_server
-    await mirror()
-    await poll_for(5, copied)
-    assert seen == [b"SubscribeUnknown"]
-    assert await all_values("m1") == values
 
 
 @scenario

@@ -478,7 +478,7 @@ def _operations_in_progress(status: ClusterStatus) -> Iterator[HealthFinding]:
 
 def _upgrade(status: ClusterStatus) -> Iterator[HealthFinding]:
     upgrade = status.upgrade
-    if upgrade is None:  # the responding server is too old to report upgrades
+    if upgrade is None:  # the responding server has not been upgraded yet, and so knows nothing about it
         behind = [each.id for each in status.brokers if each.feature_level == status.feature_level]
         if len(behind) < len(status.brokers):
             title = "An upgrade is under way"

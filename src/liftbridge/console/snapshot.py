@@ -1,7 +1,7 @@
 """Takes a snapshot of the cluster, which all pages and all browsers share.
 
-Version 0.1 and the original Go server report less information, and an authorization policy may deny some
-calls. Unavailable values are None, and `missing` gives the reasons.
+The original Go server reports less information, and an authorization policy may deny some calls. Unavailable
+values are None, and `missing` gives the reasons.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Collects the offsets and problems of a stream's partitions.
 
 Only a partition's leader knows its offsets, so the contacted server gathers them from all leaders in one
-call. A server of version 0.1 cannot do that; the offsets then come from its own metadata, which covers only
-its own replicas.
+call. If that call is denied, or the server is the original Liftbridge, the offsets come from the server's own
+metadata, which covers only its own replicas.
 
 A value that no server could provide is None here, `unknown` in a table, and null in JSON.
 """

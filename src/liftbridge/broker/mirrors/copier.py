@@ -53,7 +53,6 @@ from liftbridge.protocol.coverage import LATEST, Cause, Inventory
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reader_state import STATE_HEADER, ReaderState
 from liftbridge.protocol.reasons import Reason
-from liftbridge.protocol.record_batches import RECORDS_TAG
 from liftbridge.stream_state.messages import decode_stored
 from liftbridge.util.backoff import ExponentialBackoff
 
@@ -372,11 +371,9 @@ class MirrorMessageCopier:
             inventory = Inventory.decode(source.name, reported[0])
             lost = (offsets for cause, offsets in inventory.missing if cause is Cause.LOST)
             reading.lost = joined((offsets.start, offsets.stop) for offsets in lost)
-            # A server before release 0.9.0 cannot tell, so it is not asked again.
-            reading.lost_known_to = inventory.end if inventory.end >= 0 else LATEST
-            if inventory.end >= 0:
-                leading = (offsets.stop for _, offsets in inventory.missing if offsets.start == 0)
-                reading.start = max(leading, default=0)
+            reading.lost_known_to = inventory.end
+            leading = (offsets.stop for _, offsets in inventory.missing if offsets.start == 0)
+            reading.start = max(leading, default=0)
         return overlap(reading.lost, [(first, end)])
 
     def _check_keyed(self, messages: CopiedMessages) -> None:
@@ -415,12 +412,9 @@ class MirrorMessageCopier:
 
 
 def _add_responses(messages: CopiedMessages, responses: Sequence[bytes]) -> None:
-    """Add batches, or the single messages of a source before release 0.6.0. Raises DecodeError."""
+    """Add the messages of batches. Raises DecodeError."""
     try:
-        if responses and responses[0].startswith(RECORDS_TAG):
-            for batch in responses:
-                messages.add_batch(batch)
-        else:
-            messages.add_messages(responses)
+        for batch in responses:
+            messages.add_batch(batch)
     except ValueError as error:
         raise DecodeError(f"the source has sent an invalid message: {error}") from error

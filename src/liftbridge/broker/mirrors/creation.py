@@ -60,11 +60,6 @@ from liftbridge.stream_state.description import (
 )
 from liftbridge.stream_state.state import ExportedStream, export_stream
 
-OLDER_SOURCE = (
-    "the source runs a version before 0.4, which exports no work queues and no erasures: after a promotion, "
-    "workers get finished jobs again, and erased messages have to be erased here too"
-)
-
 _logger = logging.getLogger("liftbridge.mirrors")
 
 
@@ -204,14 +199,6 @@ class MirrorCreator:
             yield (
                 f"there is a stream {dead.name!r}, so the mirror cannot copy dead letters, nor the queues "
                 "that have any; copy that stream to another name if you need it, and delete it"
-            )
-        if not exported.description.has_all_state:
-            yield OLDER_SOURCE
-        if not exported.description.in_effect:
-            yield (
-                "the source does not report the settings that the stream takes from its servers, so the "
-                "mirror has the defaults of this cluster, also for encryption and retention. Give "
-                "--encryption if the stream is encrypted, or allow the login DescribeStreams"
             )
 
     def _check(self, definition: _MirrorDefinition) -> None:

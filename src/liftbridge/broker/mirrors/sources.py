@@ -2,8 +2,8 @@
 
 The sources file is reread when it changes, so new sources, addresses and credentials need no restart.
 
-Subscriptions and the polls that belong to them have connections of their own. Sources before release 0.9.0
-let an export take turns with the backlogs of all partitions, so it would time out on a narrow link.
+Subscriptions and the polls that belong to them have connections of their own, so that an export never waits
+behind the backlogs of the partitions on a narrow link.
 
 Invariants:
 - A server connects only to the addresses in that file, and to those that the servers there advertise.
@@ -32,7 +32,7 @@ from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.mirrors.errors import MirrorError, source_error
 from liftbridge.client import Client, tls_context
-from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError, UnsupportedError
+from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError
 from liftbridge.client.lowlevel import (
     AuthTokenProvider,
     GrpcClientCall,
@@ -290,20 +290,18 @@ class MirrorSourceStreamClient:
     ) -> tuple[GrpcClientCall, list[bytes]]:
         """Return an established call, and the responses that arrived with its handshake. Raises RpcError.
 
-        The responses are batches if the source has them, and are compressed on the link if it can do that.
+        The responses are batches, which are compressed on the link if the source can do that.
         """
-        while True:
-            method = "Subscribe" if "SubscribeBatches" in connection.unsupported else "SubscribeBatches"
-            call = await connection.call(method, metadata={GAPS_HEADER: "1", **self._compression.metadata})
-            call.compression = self._compression
-            try:
-                await call.send(message_frame(request.SerializeToString()), last=True)
-                return call, (await call.receive())[1:]
-            except BaseException as error:
-                call.cancel()
-                if method == "Subscribe" or not isinstance(error, UnsupportedError):
-                    raise
-                connection.unsupported.add(method)
+        call = await connection.call(
+            "SubscribeBatches", metadata={GAPS_HEADER: "1", **self._compression.metadata}
+        )
+        call.compression = self._compression
+        try:
+            await call.send(message_frame(request.SerializeToString()), last=True)
+            return call, (await call.receive())[1:]
+        except BaseException:
+            call.cancel()
+            raise
 
     async def metadata(
         self, connection: GrpcClientConnection, number: int, since: float

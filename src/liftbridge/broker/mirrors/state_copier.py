@@ -44,7 +44,6 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM, check_more_subje
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.conditions import StatusCondition
-from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.stream_state import state
 from liftbridge.stream_state.description import definition_of, settings_in_effect, subjects_of
@@ -186,10 +185,6 @@ class MirrorStateCopier:
             failures.append(error)
         ends = await self._services.ends.of(self._stream()) if exported.items or self._imported else {}
         state_ns, complete = await self._import(stores, exported, ends, with_letters=not failures)
-        if refused := [item for item in exported.items if not self._can_store(item)]:
-            what = "ordered queues" if refused[0].queue.ordered else "erased keys"
-            advice = "run `liftbridge cluster upgrade finish`"
-            failures.append(_permanent(f"this cluster cannot store its {what} yet", advice))
         if exported.problem:
             failures.append(_stale(f"source {source.source.name} cannot read all of it: {exported.problem}"))
         if complete and not failures:
@@ -203,9 +198,6 @@ class MirrorStateCopier:
         if not complete:
             raise _stale("a partition of the mirror is paused, has no leader, or has stopped copying")
         self._check_limits(exported)
-
-    def _can_store(self, item: State) -> bool:
-        return not item.erasure_history.keys or self._controller.state.in_effect(FeatureLevel.ERASURE_HISTORY)
 
     def _followed(self, exported: ExportedStream) -> MirrorSyncState:
         """Return the mirror's stored `MirrorSyncState`, updated with the source's subjects and capabilities.
@@ -267,7 +259,7 @@ class MirrorStateCopier:
                 continue
             is_unknown = item.partition in partitions and item.partition not in known
             complete = complete and not is_unknown
-            if is_unknown or (item.queue.has_letters and not with_letters) or not self._can_store(item):
+            if is_unknown or (item.queue.has_letters and not with_letters):
                 if key in before:
                     target_state[key] = before[key]
                 continue
@@ -341,7 +333,7 @@ class MirrorStateCopier:
         """Store the settings and the sync state in the metadata, if they changed or a periodic save is
         due."""
         stream = self._stream()
-        settings = replace(settings, durability=None)  # not followed, and older servers cannot decode it
+        settings = replace(settings, durability=None)  # a mirror does not follow this setting
         before = self._target.mirror().followed
         state_ns = self._target.progress.state_ns
         is_due = trio.current_time() >= self._store_at or not followed.state_ns
@@ -400,10 +392,10 @@ async def _absent_ranges(
 ) -> AsyncGenerator[range, None]:
     """Yield the ranges below `end` that have no messages in the source. Raises LiftbridgeError.
 
-    A source before version 0.9 remembers only its latest erasures. If it has forgotten some that the mirror
-    never saw, the mirror erases every message that the source no longer has. It cannot distinguish erased
-    messages from compacted ones, and errs on the side of erasing. Ranges that retention or a purge has
-    removed are not included.
+    Releases before 0.9.0 remembered only their latest erasures, so the history of a source may be incomplete.
+    If it lacks some that the mirror never saw, the mirror erases every message that the source no longer has.
+    It cannot distinguish erased messages from compacted ones, and errs on the side of erasing. Ranges that
+    retention or a purge has removed are not included.
     """
     expected = 0
     removed: list[lc.Gap] = []

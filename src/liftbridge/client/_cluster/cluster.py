@@ -115,7 +115,7 @@ class BrokerStatus:
     hindrance: str
     """Why the server's removal is stuck, or empty if it is not."""
     problems: tuple[Problem, ...] = ()
-    """Problems that affect the whole server. Release 0.1.0 does not report them."""
+    """Problems that affect the whole server."""
     stored_bytes: int = 0
     """Bytes of messages in complete segments."""
     checked_bytes: int = 0
@@ -129,7 +129,7 @@ class BrokerStatus:
     machine: str = ""
     """The same for all servers on one machine; empty if it is unknown."""
     disk: DiskSpace | None = field(default=None, compare=False)
-    """The free space, or None if the server does not respond or is too old. Comparisons ignore it."""
+    """The free space, or None if the server does not respond. Comparisons ignore it."""
     impairment: str = ""
     """Why the running server leaves its work to the others: `slow_disk`, `slow_network`, `cannot_store` or
     `no_nats`. It is empty if the server is not impaired, and `state` does not show it."""
@@ -208,7 +208,7 @@ class ClusterStatus:
     failing: int = 0
     """The number of partitions whose leader cannot store or read messages."""
     upgrade: UpgradeStatus | None = None
-    """The upgrade status, or None if the responding server is too old to know about the upgrade."""
+    """The upgrade status, or None if the responding server has not been upgraded yet, while others have."""
     risks: tuple[PlacementRisk, ...] = ()
     """What would not survive the loss of one zone or machine, and the work that nobody does, which has the
     causes `no_worker`, `jobs_dying` and `no_member`."""
