@@ -4,7 +4,7 @@ Invariants:
 - Only a leader that has confirmed its leadership answers, because it vouches for the end of the log.
 - A paused partition stays paused.
 
-Tests: tests/cli/transfer/test_complete_reads.py.
+Tests: tests/cli/transfer/test_complete_reads.py, tests/virtual/test_virtual_inventories.py.
 """
 
 from __future__ import annotations
@@ -90,12 +90,11 @@ class InventoryCollector:
     async def _confirm_together(self, request: FetchInventoryRequest) -> set[ReplicaLog]:
         """Confirm the leadership of all partitions that are open now, which takes only one round trip.
 
-        If that is slow, each is confirmed by itself later, so that one of them cannot hold up the others.
+        Those that are slow are confirmed one by one later, so that they cannot hold up the others.
         """
         partitions = (self._replicas.partition(request.stream, number) for number in request.partitions)
         if logs := [each.replica_log for each in partitions if each is not None and each.serves_as_leader]:
-            with trio.move_on_after(_CONFIRM_TOGETHER_TIMEOUT):
-                return set(await logs[0].services.confirmer.confirm(logs))
+            return set(await logs[0].services.confirmer.confirm(logs, _CONFIRM_TOGETHER_TIMEOUT))
         return set()
 
     async def _add(
