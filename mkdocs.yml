@@ -100,7 +100,6 @@ nav:
       - reference/group-protocol.md
       - reference/queue-protocol.md
       - reference/backup-format.md
-      - reference/older-releases.md
       - reference/compatibility.md
   - Internals:
       - internals/data-path.md
