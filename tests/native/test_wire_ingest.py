@@ -613,19 +613,19 @@ def test_a_key_without_a_value_is_a_tombstone(tmp_path):
     assert [message.value for message in receiver.messages()] == [b"v", b"", b""]
 
 
-def test_held_messages_are_returned_unchanged(receiver, tmp_path):
+def test_queued_messages_are_returned_unchanged(receiver, tmp_path):
     """Header, reply subject and envelope are kept, because another server may store the message."""
     receiver.receive(msg(b"before"))
-    receiver.sink.holding = True
+    receiver.sink.queueing = True
     headers = b"NATS/1.0\r\nA: b\r\n\r\n"
     receiver.receive(msg(b"plain", subject=b"foo.bar", reply=b"answers") + msg(b""))
     receiver.receive(b"HMSG foo 1 back %d %d\r\n%sx\r\n" % (len(headers), len(headers) + 1, headers))
     receiver.receive(msg(envelope(value=b"acked", ackInbox="acks", correlationId="7")))
     assert [message.value for message in receiver.messages()] == [b"before"]
-    held = receiver.sink.take_held()
-    assert receiver.sink.take_held() == b""
+    queued = receiver.sink.take_queued()
+    assert receiver.sink.take_queued() == b""
     other = Receiver(tmp_path / "other")
-    other.receive(held)
+    other.receive(queued)
     taken = [(message.subject, message.replySubject, message.value) for message in other.messages()]
     assert taken == [
         ("foo.bar", "answers", b"plain"),
@@ -635,20 +635,20 @@ def test_held_messages_are_returned_unchanged(receiver, tmp_path):
     ]
     ((inbox, ack),) = other.acks()
     assert (inbox, ack.correlationId, ack.offset, ack.ackError) == ("acks", "7", 3, api_pb2.Ack.OK)
-    receiver.sink.holding = False
+    receiver.sink.queueing = False
     receiver.receive(msg(b"after"))
     assert [message.value for message in receiver.messages()] == [b"before", b"after"]
 
 
-def test_messages_beyond_the_hold_limit_are_refused(receiver):
-    receiver.sink.holding = True
+def test_messages_beyond_the_limit_of_the_queue_are_refused(receiver):
+    receiver.sink.queueing = True
     large = envelope(value=bytes(1_000_000), ackInbox="acks")
     for _ in range(17):
         receiver.receive(msg(large))
     refused = receiver.acks()
     assert refused
     assert {ack.ackError for _, ack in refused} == {api_pb2.Ack.UNKNOWN}
-    assert len(refused) + receiver.sink.take_held().count(b"MSG foo 1 ") == 17
+    assert len(refused) + receiver.sink.take_queued().count(b"MSG foo 1 ") == 17
     assert receiver.messages() == []
 
 
@@ -665,9 +665,9 @@ def test_wildcard_stream_skips_messages_between_servers(tmp_path):
         *("liftbridge-defaults.x", "orders", "liftbridge-default")
     ]
     assert receiver.sink.counts.messages_received == 3
-    receiver.sink.holding = True
+    receiver.sink.queueing = True
     receiver.receive(msg(b"v", subject=b"liftbridge-default.ack.1.2"))
-    assert receiver.sink.take_held() == b""
+    assert receiver.sink.take_queued() == b""
 
 
 @pytest.mark.parametrize("piece", [1, 7, 1000])

@@ -238,7 +238,7 @@ class PartitionSink(SubscriptionSink):
     records: Final[PendingRecords]
     acks: Final[PendingAcks]
     standby: StandbyBuffer | None
-    holding: bool
+    queueing: bool
     counts: Final[ReceiveCounters]
     messages_undecodable: Final[int]
     def __init__(
@@ -276,7 +276,7 @@ class PartitionSink(SubscriptionSink):
         key_tokens: int,
         tombstones: bool,
     ) -> None: ...
-    def take_held(self) -> bytes: ...
+    def take_queued(self) -> bytes: ...
     def shrink(self) -> None: ...
 
 @final

@@ -56,7 +56,7 @@ class Broker:
             batch_max_messages=1024,
             check_offsets=False,
         )
-        sink.holding = True
+        sink.queueing = True
         return sink, await self.connection.subscriptions.subscribe(subject, sink, group)
 
     def on_messages(self):
@@ -117,7 +117,7 @@ async def test_each_message_reaches_one_of_two_leaders(tmp_path):
             over.set()
         await new.connection.flush()
         await new.connection.flush()
-        assert sorted(left + numbers(successor.take_held())) == list(range(sent))
+        assert sorted(left + numbers(successor.take_queued())) == list(range(sent))
         await old.succession.taken([KEY])
         assert await new.succession.join("old", KEY) is None
 

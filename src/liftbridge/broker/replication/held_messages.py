@@ -5,9 +5,9 @@ cannot exchange a subscription at the same instant. Messages that both received 
 messages that neither received would be lost. A leader therefore subscribes in a queue group, in which NATS
 delivers each message to only one member. The transfer has these steps:
 
-1. The old leader stops storing messages. It stays subscribed and holds new ones (`PartitionSink.holding`).
+1. The old leader stops storing messages. It stays subscribed and queues new ones (`PartitionSink.queueing`).
 2. The new leader requests the queue group (`join`) and subscribes in it. Each message now reaches one of the
-   two. The new leader holds its messages too.
+   two. The new leader queues its messages too.
 3. The new leader requests the held messages (`take`). The old leader unsubscribes after `OVERLAP`, waits
    for messages in flight, and sends everything. The new leader stores these messages first and then its own.
 
@@ -110,7 +110,7 @@ class _HeldPartitionMessages:
     def collect(self) -> None:
         """Take the messages from the sink, which gets no more of them."""
         self.leadership.release()
-        self.messages += self.leadership.sink.take_held()
+        self.messages += self.leadership.sink.take_queued()
 
 
 class HeldMessageBuffer:

@@ -7,7 +7,7 @@ cdef class MessageChecker:
     cdef size_t max_message_bytes
     cdef public bint check_offsets
     cdef public bint readonly
-    cdef bint is_holding  # see `PartitionSink.holding`
+    cdef bint is_queueing  # see `PartitionSink.queueing`
     cdef KeyTable keys  # this and the next two: see `PartitionSink.set_keyed`
     cdef bint tombstones
     cdef bint has_subject_keys

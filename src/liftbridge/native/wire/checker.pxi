@@ -74,7 +74,7 @@ cdef class MessageChecker:
             return refusal_for(b"MESSAGE_TOO_LARGE", b"", ACK_TOO_LARGE)
         if self.readonly:
             return self.closed
-        if self.is_holding:
+        if self.is_queueing:
             return refusal_for(
                 b"PUBLISH_AGAIN",
                 b"the partition is changing its leader, and too many messages are waiting; publish again", ACK_UNKNOWN,

@@ -101,7 +101,7 @@ cdef class BatchCommitter:
     def admits(self) -> bool:
         """Return whether publish calls may add messages to the sink directly. They must not pass held messages."""
         cdef IntakeSubscriptions subscriptions
-        if self.ended or self.sink.keeping or not self.intake.is_storing:
+        if self.ended or self.sink.is_queueing or not self.intake.is_storing:
             return False
         subscriptions = self.intake.subscriptions
         is_subscribed = subscriptions is not None and subscriptions.active

@@ -6,7 +6,7 @@ cdef class SubscriptionSink:
     cdef bint touched
     cdef bint filters  # whether this is a `SubjectFilterSink`
     cdef bint routes  # whether this is a `KeyRouterSink`
-    cdef bint keeping  # whether each message is offered to `keep` before `add`
+    cdef bint is_queueing  # whether each message is offered to `enqueue` before `add`
     cdef const uint8_t* mark  # messages that begin with it go to `drop_copy`; NULL for none
     # The current message:
     cdef int64_t ttl  # ns, or TTL_NONE or TTL_BAD
@@ -20,7 +20,7 @@ cdef class SubscriptionSink:
     cpdef on_messages(self)
 
     # Internal to this part:
-    cdef int keep(
+    cdef int enqueue(
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
         const uint8_t* data, size_t header_size, size_t size,
     ) except -1 nogil

@@ -80,11 +80,11 @@ cdef class SubscriptionSink:
     ) except -1 nogil:
         return 0
 
-    cdef int keep(
+    cdef int enqueue(
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
         const uint8_t* data, size_t header_size, size_t size,
     ) except -1 nogil:
-        """Hold a message for later. `data` is its header block and payload. Returns whether the message was held."""
+        """Queue a message for later. `data` is its header block and payload. Returns whether the message was queued."""
         return 0
 
     cdef void reject(self) noexcept nogil:
@@ -448,7 +448,7 @@ cdef class NatsParser:
                 and memcmp(data + line.header_size, (<SubscriptionSink> sink).mark, MARKED_START) == 0:
             (<SubscriptionSink> sink).drop_copy()
             return 0
-        if (<SubscriptionSink> sink).keeping and (<SubscriptionSink> sink).keep(
+        if (<SubscriptionSink> sink).is_queueing and (<SubscriptionSink> sink).enqueue(
             line.subject, line.subject_length, line.reply, line.reply_length, data, line.header_size, line.size,
         ):
             return 0

@@ -8,7 +8,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef readonly uint64_t messages_undecodable  # refused because the subject or reply is not UTF-8
     cdef bytes marked  # owns `mark`
     cdef ByteBuffer headers  # of the message, from its envelope and from NATS, encoded
-    cdef ByteBuffer held
+    cdef ByteBuffer queued
 
     cdef int add(
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
@@ -19,7 +19,7 @@ cdef class PartitionSink(SubscriptionSink):
     cpdef int appended(self, int64_t next_offset) except -1
 
     # Internal to this part:
-    cdef int keep(
+    cdef int enqueue(
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
         const uint8_t* data, size_t header_size, size_t size,
     ) except -1 nogil

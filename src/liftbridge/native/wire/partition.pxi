@@ -12,7 +12,7 @@
 # pending_records, checker, pending_acks
 
 cdef enum:
-    MAX_HELD = 16777216  # the maximum size of the messages that a partition holds during a leader change
+    MAX_QUEUED = 16777216  # the maximum size of the messages that a partition queues during a leader change
 
 
 cdef inline bint has_text_subjects(const IncomingMessage* message) noexcept nogil:
@@ -36,8 +36,8 @@ cdef class PartitionSink(SubscriptionSink):
 
     The parts of the sink explain the other arguments.
 
-    While `holding`, messages are kept unchanged, up to MAX_HELD bytes, and refused beyond that. `take_held` returns
-    them as NATS protocol bytes with subscription id 1, to be replayed into a parser on this or another server.
+    While `queueing`, messages are queued unchanged, up to MAX_QUEUED bytes, and refused beyond that. `take_queued`
+    returns them as NATS protocol bytes with subscription id 1, to be replayed into a parser on this or another server.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ cdef class PartitionSink(SubscriptionSink):
 
     def __dealloc__(self):
         bytes_free(&self.headers)
-        bytes_free(&self.held)
+        bytes_free(&self.queued)
 
     def set_keyed(
         self, KeyTable keys, *, uint32_t partition, uint32_t partitions, bint keyed, subjects, uint32_t key_tokens,
@@ -88,33 +88,33 @@ cdef class PartitionSink(SubscriptionSink):
         self.checker.has_subject_keys = key_tokens > 0
         self.records.keyed = self.records.builder.linked = keyed
 
-    # -- holding
+    # -- queueing
 
     @property
-    def holding(self) -> bool:
-        """Whether messages are buffered in memory instead of stored, as during a leader change."""
-        return self.keeping
+    def queueing(self) -> bool:
+        """Whether messages are queued in memory instead of stored, as during a leader change."""
+        return self.is_queueing
 
-    @holding.setter
-    def holding(self, bint holding):
-        self.keeping = self.checker.is_holding = holding
+    @queueing.setter
+    def queueing(self, bint queueing):
+        self.is_queueing = self.checker.is_queueing = queueing
 
-    def take_held(self) -> bytes:
-        """Return and clear the messages that were buffered while `holding` was set."""
-        cdef bytes held = bytes_take(&self.held) if self.held.length else b""
-        bytes_free(&self.held)
-        return held
+    def take_queued(self) -> bytes:
+        """Return and clear the messages that were queued while `queueing` was set."""
+        cdef bytes queued = bytes_take(&self.queued) if self.queued.length else b""
+        bytes_free(&self.queued)
+        return queued
 
-    cdef int keep(
+    cdef int enqueue(
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
         const uint8_t* data, size_t header_size, size_t size,
     ) except -1 nogil:
         cdef Delivery delivery = Delivery(subject, subject_length, reply, reply_length, data, header_size, size)
         if self.classifier.is_internal(subject, subject_length):
             return 1
-        if self.held.length + subject_length + reply_length + size + 64 > MAX_HELD:
+        if self.queued.length + subject_length + reply_length + size + 64 > MAX_QUEUED:
             return 0
-        put_delivery(&self.held, &delivery)
+        put_delivery(&self.queued, &delivery)
         return 1
 
     # -- messages from NATS
@@ -245,7 +245,7 @@ cdef class PartitionSink(SubscriptionSink):
         cdef const Refusal* refusal = NULL
         cdef int64_t place
         # A temporary refusal leaves the number to a retry.
-        if self.checker.readonly or self.keeping:
+        if self.checker.readonly or self.is_queueing:
             numbered.producer = 0
             return False
         if message.is_addressed:

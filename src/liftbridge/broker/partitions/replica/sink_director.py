@@ -96,7 +96,7 @@ class SinkDirector:
         mode = _STANDBY_MODES.get(state)
         if sink is None:
             return
-        sink.holding = state in QUEUEING
+        sink.queueing = state in QUEUEING
         if standby is None or mode is None or bypass:
             sink.standby = None
         else:
@@ -131,7 +131,7 @@ class SinkDirector:
     def replay_queued(self, earlier: bytes) -> None:
         """Replay `earlier`, and then the messages that the sink has queued."""
         if self.sink is not None:
-            self._replay(earlier + self.sink.take_held())
+            self._replay(earlier + self.sink.take_queued())
 
     # -- recovering --------------------------------------------------------------------------------------
 
