@@ -168,13 +168,13 @@ class Around:
     def __init__(self, *, sole: bool | None, alone: bool) -> None:
         self.sole, self.alone = sole, alone
 
-    async def hold(self) -> bool | None:
+    async def subscribe(self) -> bool | None:
         return self.sole
 
     async def is_alone_on(self, subject: str, payload: bytes) -> bool:
         return self.alone
 
-    async def release(self) -> None:
+    async def unsubscribe(self) -> None:
         pass
 
 

@@ -32,26 +32,26 @@ async def test_at_most_one_of_several_is_the_only_listener(tmp_path):
             async with AsyncExitStack() as stack:
                 all_of_them = [await stack.enter_async_context(beside(nats.url)) for _ in range(4)]
 
-                async def hold(each: SubscriberPresenceProbe, found: list[bool | None] = found) -> None:
-                    found.append(await each.hold())
+                async def subscribe(each: SubscriberPresenceProbe, found: list[bool | None] = found) -> None:
+                    found.append(await each.subscribe())
 
                 async with trio.open_nursery() as nursery:
                     for each in all_of_them:
-                        nursery.start_soon(hold, each)
+                        nursery.start_soon(subscribe, each)
                 assert len(found) == 4 and found.count(True) <= 1
                 for each in all_of_them[1:]:
-                    await each.release()
+                    await each.unsubscribe()
                 while (
-                    await all_of_them[0].hold() is not True
+                    await all_of_them[0].subscribe() is not True
                 ):  # until NATS knows that the others have given up
                     await trio.sleep(0.001)
-                assert await all_of_them[1].hold() is False
+                assert await all_of_them[1].subscribe() is False
 
 
 async def test_listeners_of_other_subjects_do_not_count(tmp_path):
     async with around(tmp_path) as nats:
         async with beside(nats.url) as one, beside(nats.url) as other:
-            assert await one.hold() is True
+            assert await one.subscribe() is True
             assert await other.is_alone_on("x.other", b"hello") is True
             assert await other.is_alone_on("x.ask", b"hello") is False
 
@@ -61,7 +61,7 @@ async def test_nothing_is_known_without_permission_or_connection(tmp_path):
     config = f"accounts {{ A {{ users: {users} }} }}\nno_auth_user: a"
     async with around(tmp_path, config) as nats:
         async with beside(nats.url) as presence:
-            assert await presence.hold() is None
+            assert await presence.subscribe() is None
         nats.stop()
         async with beside(nats.url) as presence:
-            assert await presence.hold() is None
+            assert await presence.subscribe() is None

@@ -36,7 +36,7 @@ class SeedElectionRunner:
 
     async def begin(self) -> None:
         """Check whether other servers are present, and start the election."""
-        self._sole = await self._presence.hold()
+        self._sole = await self._presence.subscribe()
         self._listens = True
         alone = self._sole and await self._discovery.announce_and_check_alone(self._presence)
         self._election = SeedElectionStateMachine(
@@ -51,13 +51,13 @@ class SeedElectionRunner:
         assert self._election is not None, "begin() must be called first"
         now = trio.current_time()
         if self._listens or now >= self._resubscribe_at:
-            self._sole = await self._presence.hold()
+            self._sole = await self._presence.subscribe()
             now = trio.current_time()
         heard = self._discovery.heard_since(now - SEED_EXPIRY)
         rivals = {name: each.cluster_id is not None for name, each in heard.items() if each.seeds}
         step = self._election.step(now, sole=self._sole, rivals=rivals)
         if not step.listens and (self._listens or now >= self._resubscribe_at):
-            await self._presence.release()
+            await self._presence.unsubscribe()
             self._resubscribe_at = now + step.pause
         self._listens = step.listens
         self.claim = (self.claim or uuid.uuid4()) if step.claims else None

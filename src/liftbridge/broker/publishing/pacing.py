@@ -47,7 +47,7 @@ class LinkPacer(LinkPacerBase):
         self._lanes = FairQueue[PublishLane]()
         self._reset_counters()
 
-    def hold(self, lane: PublishLane, size: int) -> None:
+    def queue_for_turn(self, lane: PublishLane, size: int) -> None:
         self._lanes.add(lane, size)
         self.has_waiters = True
 

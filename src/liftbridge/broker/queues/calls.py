@@ -98,7 +98,7 @@ class WorkResponseSender:
         sent = not self._waiting and outlet.send_at_once(frame)
         if not sent:
             # One commit can serve many workers, so the budget must apply before their tasks run.
-            self._waiting.append(outlet.hold(EncodedGrpcMessages(frame)))
+            self._waiting.append(outlet.charge_until_sent(EncodedGrpcMessages(frame)))
         elif awaited:
             outlet.flush()
         if not sent or self.last is not None:
@@ -134,7 +134,7 @@ class WorkResponseSender:
         """Send buffered responses until the call ends. Raises the error that was passed to `fail`."""
         while self._error is None:
             if self._waiting:
-                await self._request.outlet.send_held(self._waiting[0])
+                await self._request.outlet.send_charged(self._waiting[0])
                 del self._waiting[0]
                 if not self._waiting:
                     drained()

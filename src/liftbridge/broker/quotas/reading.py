@@ -77,7 +77,7 @@ class ReadThrottle:
         timeout = max_wait(self._context.deadline)
         if any(name == DELAYS_HEADER for name, _ in self._context.metadata):
             timeout = min(timeout, _MAX_SILENT_WAIT)
-        with self._call.hold(message) as response:
+        with self._call.charge_until_sent(message) as response:
             with trio.move_on_after(timeout) as waiting:
                 await self.wait(response.size)
             if waiting.cancelled_caught:
@@ -100,7 +100,7 @@ class ReadThrottle:
                 if size <= self._quota.slice and self._quota.take_at_once(self._client, size):
                     yield messages
                     continue
-                with self._call.hold(messages) as response:
+                with self._call.charge_until_sent(messages) as response:
                     start = 0
                     while start < size:
                         end = start + self._slice_size((await response.load())[start:])

@@ -92,7 +92,7 @@ class GroupSubscriptionFencer:
                 f"{shown(group.group_id)} in its epoch {group.epoch}; fetch the assignments again",
             )
 
-    async def hold(
+    async def deliver_until_replaced(
         self,
         partition: PartitionReplica,
         consumer: api_pb2.Consumer,

@@ -259,7 +259,7 @@ class SubscriptionHandler:
         if throttle is not None:
             responses = throttle.paced(responses)
         if message.consumer.groupId:
-            responses = self._fences.hold(partition, message.consumer, responses)
+            responses = self._fences.deliver_until_replaced(partition, message.consumer, responses)
         return responses
 
     async def _resume_to_read(self, stream: str, partition_id: int) -> None:

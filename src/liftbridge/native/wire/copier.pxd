@@ -46,7 +46,7 @@ cdef class PartitionCopier:
     # Record that NATS has a part's copies, and refuse those for which it has lowered its limit meanwhile.
     cdef int record_accepted(self, ReceivedPart part) except -1
     # Hold the copies of a part, or return False if they have to be sent. `owner`, if any, keeps `body` alive.
-    cdef bint hold(self, const PartHeader* header, const uint8_t* body, owner) except -1
+    cdef bint hold_until_traced(self, const PartHeader* header, const uint8_t* body, owner) except -1
     cdef int send(self, ReceivedPart part, const uint8_t* body) except -1
     cpdef int send_held(self) except -1
     # Queue the copies from `position` on, until they reach `max_bytes`, and advance it. `part` is None if it is too

@@ -149,7 +149,7 @@ cdef class PartitionCopier:
         self.send_held()
         return self.queue(&part.header, body, part)
 
-    cdef bint hold(self, const PartHeader* header, const uint8_t* body, owner) except -1:
+    cdef bint hold_until_traced(self, const PartHeader* header, const uint8_t* body, owner) except -1:
         cdef HeldPart held
         if not self.may_hold or self.watcher.size + header.length > self.watcher.max_size():
             return False

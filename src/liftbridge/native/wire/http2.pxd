@@ -91,7 +91,7 @@ cdef class ConnectionFlowControl:
     cdef int unacked_settings
 
     cpdef int64_t send_room(self) noexcept
-    cpdef void hold(self, int64_t change) noexcept
+    cpdef void adjust_held(self, int64_t change) noexcept
     cpdef bint may_reserve(self, int64_t size) noexcept
     cpdef int replenish(self) except -1
     cpdef int narrow(self) except -1

@@ -430,7 +430,7 @@ cdef class ConnectionFlowControl:
 
     def close(self) -> None:
         """Return everything to the budget, after the calls have ended."""
-        self.hold(-self.held)
+        self.adjust_held(-self.held)
         self.fund(0)
         if self.account.has_waiters:
             self.account.serve_waiters()
@@ -441,7 +441,7 @@ cdef class ConnectionFlowControl:
         cdef int64_t room = min(self.account.write_room(self.writer.queued), self.max_queued - self.writer.queued)
         return room if room < self.send_window else self.send_window
 
-    cpdef void hold(self, int64_t change) noexcept:
+    cpdef void adjust_held(self, int64_t change) noexcept:
         """Adjust the count of request bytes."""
         self.held += change
         self.account.held += change

@@ -29,7 +29,7 @@ cdef class LinkPacerBase:
     cdef public bint has_waiters, is_narrow
     cdef int64_t admitted  # the bytes that a call has added to parts that it is still filling
 
-    cpdef hold(self, PublishLane lane, int64_t size)
+    cpdef queue_for_turn(self, PublishLane lane, int64_t size)
     cpdef send_probe(self)
 
     # Internal to this part:

@@ -62,7 +62,7 @@ cdef class LinkPacerBase:
         is_narrow: whether a lane that waits admits only quiet calls.
     """
 
-    cpdef hold(self, PublishLane lane, int64_t size):
+    cpdef queue_for_turn(self, PublishLane lane, int64_t size):
         """Call `take_turn` of a lane when its next part, which has `size` bytes, may be sent."""
         raise NotImplementedError
 
@@ -334,7 +334,7 @@ cdef class PublishLane:
             if pacer is not None and not has_turn and (pacer.room <= 0 or pacer.has_waiters):
                 self.is_held = True
                 self.hold_shares(True)
-                pacer.hold(self, sizeof(PartHeader) + part.body.length)
+                pacer.queue_for_turn(self, sizeof(PartHeader) + part.body.length)
                 break
             has_turn = False
             self.first_queued = part.next

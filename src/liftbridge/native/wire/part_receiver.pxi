@@ -141,7 +141,7 @@ cdef class PartAppender:
             if self.copies.is_overdue() and self.copies.is_full():
                 return part.fail(PART_RETRYABLE_ERROR, NATS_STALLED)
             self.copier.record_traffic(header, now)
-            if self.has_other_recorders or self.awaiting_turn or not self.copier.hold(header, body, owner):
+            if self.has_other_recorders or self.awaiting_turn or not self.copier.hold_until_traced(header, body, owner):
                 if self.copies.pacer.is_active:
                     return self.wait_for_turn(part, body)
                 must_wait |= not self.may_store_first(header, body)
@@ -291,7 +291,7 @@ cdef class WaitingPart:
         cdef bint is_wanted = part.results is not None and copier.route.is_copied  # a failed part is resent
         if is_wanted and self.position.index == 0 and not self.appender.has_other_recorders:
             # New parts cannot be held while others wait. Without this, a busy stream would copy for nobody.
-            is_wanted = not copier.hold(&part.header, part.body, part.body)
+            is_wanted = not copier.hold_until_traced(&part.header, part.body, part.body)
         if is_wanted:
             copier.send_held()
             copier.queue_from(&part.header, part.body, part, &self.position, limit)

@@ -118,7 +118,7 @@ cdef class CallResponses(PartOwner):
     cdef void update_charge(self) noexcept:
         cdef int64_t size = 0 if self.is_closed else self.memory()
         if self.flow is not None:
-            self.flow.hold(size - self.charged)
+            self.flow.adjust_held(size - self.charged)
             self.charged = size
 
     # -- requests

@@ -235,7 +235,7 @@ cdef class Http2MessageStreamBase(InboundHttp2Stream):
         cdef int64_t held = max(self.kept + max(buffered, self.reserved) - CALL_BYTES, 0)
         cdef int64_t granted = max(self.kept + self.reserved - CALL_BYTES, 0)
         cdef bint has_freed = held < self.held or granted < self.granted
-        self.flow.hold(held - self.held)
+        self.flow.adjust_held(held - self.held)
         self.flow.granted += granted - self.granted
         account.granted += granted - self.granted
         self.held = held

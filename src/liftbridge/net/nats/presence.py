@@ -23,7 +23,7 @@ from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.transport import EstablishedConnection, NatsConnectError, open_connection
 
 PROBE_TIMEOUT = 5.0
-_HELD = 1  # the id of the subscription from `hold`; reply inboxes use higher ids
+_SUBJECT_SID = 1  # the id of the subscription to the subject; reply inboxes use higher ids
 
 
 class SubscriberPresenceProbe:
@@ -32,7 +32,7 @@ class SubscriberPresenceProbe:
 
     Arguments:
         connection: provides the NATS addresses and credentials.
-        subject: the subject that is subscribed from `hold` until `release`.
+        subject: the subject of `subscribe` and `unsubscribe`.
         inboxes: the prefix of the reply inboxes.
     """
 
@@ -42,7 +42,7 @@ class SubscriberPresenceProbe:
         self._inboxes = inboxes
         self._opened: EstablishedConnection | None = None
         self._parser = NatsParser()
-        self._last = _HELD
+        self._last = _SUBJECT_SID
 
     async def __aenter__(self) -> SubscriberPresenceProbe:
         return self
@@ -55,21 +55,21 @@ class SubscriberPresenceProbe:
         """Whether the NATS server is known to be in a cluster, whose other servers may have subscribers."""
         return self._opened is not None and bool(self._opened.server_info.get("cluster"))
 
-    async def hold(self) -> bool | None:
+    async def subscribe(self) -> bool | None:
         """Subscribe to the subject, and return whether there is no other subscriber.
 
         Returns None if that is unknown, because NATS is unreachable or denies the request.
         """
-        request = f"SUB {self._subject} {_HELD}\r\n"
+        request = f"SUB {self._subject} {_SUBJECT_SID}\r\n"
         return await self._ask(self._subject, b"", request)
 
     async def is_alone_on(self, subject: str, payload: bytes) -> bool | None:
         """Publish a message, and return whether it had no subscribers, or None if that is unknown."""
         return await self._ask(subject, payload, "")
 
-    async def release(self) -> None:
+    async def unsubscribe(self) -> None:
         if self._opened is not None:
-            self._opened.stream.output.write(f"UNSUB {_HELD}\r\n".encode())
+            self._opened.stream.output.write(f"UNSUB {_SUBJECT_SID}\r\n".encode())
             self._opened.stream.output.flush()
 
     async def _ask(self, subject: str, payload: bytes, before: str) -> bool | None:

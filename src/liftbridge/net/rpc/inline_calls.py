@@ -86,8 +86,8 @@ class InlineUnaryCall:
             self.connection.call_ended(stream)
         else:  # only a task can wait for the client's flow control window
             # One read can contain thousands of calls, so the budget must apply before their tasks start.
-            response = stream.hold(stream.compressed(EncodedGrpcMessages(frame, reread)))
-            self.connection.start_task(stream, stream.supervise, partial(stream.send_held, response))
+            response = stream.charge_until_sent(stream.compressed(EncodedGrpcMessages(frame, reread)))
+            self.connection.start_task(stream, stream.supervise, partial(stream.send_charged, response))
 
     def fail(self, error: Exception, *, not_run: bool = False) -> None:
         """End the call with the status for `error`, unless it has already ended.

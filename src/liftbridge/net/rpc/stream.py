@@ -116,16 +116,16 @@ class Http2ServerStream(Http2MessageStream):
         """Return a response in the form that the caller has asked for."""
         return messages if self.compressor is None else self.compressor.compress_response(messages)
 
-    def hold(self, messages: EncodedGrpcMessages) -> WaitingResponse:
+    def charge_until_sent(self, messages: EncodedGrpcMessages) -> WaitingResponse:
         """Count a response towards the server's budget, until a `with` block on the result ends."""
         return WaitingResponse(self.connection.budget, messages, self.abort)
 
     async def send(self, messages: EncodedGrpcMessages) -> None:
         """Send messages as fast as the client and the socket accept them. Raises RpcFailedError."""
-        await self.send_held(self.hold(self.compressed(messages)))
+        await self.send_charged(self.charge_until_sent(self.compressed(messages)))
 
-    async def send_held(self, response: WaitingResponse) -> None:
-        """Send and release a result of `hold`."""
+    async def send_charged(self, response: WaitingResponse) -> None:
+        """Send and release a result of `charge_until_sent`."""
         with response:
             assert not self.mid_message, "one task at a time sends, and none after it was cancelled"
             queued = self._place_in_queue(response.size)

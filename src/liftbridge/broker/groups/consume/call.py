@@ -272,7 +272,7 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
 
     async def _before_heartbeat(self) -> None:
         with self._until_release():
-            await self._leases.hold(self.member)
+            await self._leases.renew_while_settled(self.member)
 
     async def _send_heartbeat(
         self, request: api_pb2.FetchConsumerGroupAssignmentsRequest

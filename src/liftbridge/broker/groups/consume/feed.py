@@ -305,7 +305,7 @@ class PartitionFeed(PartitionFeedBase):
         self._on_headers(headers)
         try:
             async for frames in batches:
-                with self._cluster.request.outlet.hold(frames) as held:
+                with self._cluster.request.outlet.charge_until_sent(frames) as held:
                     await self._deliver(held.load, held.size)
         except WrongServerError as error:
             # The forwarder must not repeat the request, whose start is outdated by now.

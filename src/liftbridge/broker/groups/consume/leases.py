@@ -1,9 +1,9 @@
 """Renews the leases of this server's settled members, with one request to each coordinator.
 
 A settled member has its whole share and nothing to release, so its heartbeats would only repeat themselves.
-Its task sleeps in `LeaseRenewer.hold` instead. It sends a heartbeat of its own again as soon as this server's
-metadata shows a change of its record or its coordinator, a renewal is refused, or its lease has ended.
-A renewal without an answer is repeated, because separate heartbeats would only add to an overload.
+Its task sleeps in `LeaseRenewer.renew_while_settled` instead. It sends a heartbeat of its own again as soon
+as this server's metadata shows a change of its record or its coordinator, a renewal is refused, or its lease
+has ended. A renewal without an answer is repeated, because separate heartbeats would only add to an overload.
 
 Invariants:
 - A renewal has the checks of a heartbeat, and its lease counts from the sending of the request.
@@ -58,7 +58,7 @@ class LeaseRenewer:
         self._added = Wakeup()
         controller.subscribe(self._on_operation, self._on_snapshot)
 
-    async def hold(self, member: Member) -> None:
+    async def renew_while_settled(self, member: Member) -> None:
         """Renew a member's lease for as long as it is settled."""
         group = self._state.groups.get(member.group)
         if group is None or not member.is_settled(trio.current_time()):
