@@ -2,8 +2,10 @@ package liftbridge
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
+	"sync"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -103,4 +105,19 @@ func callError(err error, trailer metadata.MD) error {
 		failure.Class = ClassReconnect
 	}
 	return failure
+}
+
+// A firstError keeps the first error of several goroutines, and cancels their context.
+type firstError struct {
+	cancel context.CancelFunc
+	once   sync.Once
+	err    error // may be read once the goroutines have ended
+}
+
+// report does nothing if err is nil.
+func (f *firstError) report(err error) {
+	if err != nil {
+		f.once.Do(func() { f.err = err })
+		f.cancel()
+	}
 }

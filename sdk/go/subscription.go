@@ -67,20 +67,13 @@ func (c *Client) readAll(parent context.Context, s Subscription, handle func(Bat
 	}
 	ctx, stop := context.WithCancel(parent)
 	defer stop()
-	var failure error
-	var once sync.Once
-	fail := func(err error) {
-		if err != nil {
-			once.Do(func() { failure = err })
-			stop()
-		}
-	}
+	failure := firstError{cancel: stop}
 	var handling sync.Mutex
 	handleAlone := func(batch Batch) error {
 		handling.Lock()
 		defer handling.Unlock()
 		if ctx.Err() == nil {
-			fail(handle(batch))
+			failure.report(handle(batch))
 		}
 		return nil
 	}
@@ -89,7 +82,7 @@ func (c *Client) readAll(parent context.Context, s Subscription, handle func(Bat
 		for ctx.Err() == nil {
 			err := c.read(ctx, s, partition, &next, handleAlone)
 			if !errors.Is(err, ReasonEndOfReadonly) || unfinished.Add(-1) == 0 {
-				fail(err)
+				failure.report(err)
 				return
 			}
 			select { // it may become writable again
@@ -100,7 +93,7 @@ func (c *Client) readAll(parent context.Context, s Subscription, handle func(Bat
 		}
 	}
 	var readers sync.WaitGroup
-	for known, start := 0, s.Start; ctx.Err() == nil; count = c.awaitPartitions(ctx, s.Stream, known, fail) {
+	for known, start := 0, s.Start; ctx.Err() == nil; count = c.awaitPartitions(ctx, s.Stream, known, failure.report) {
 		unfinished.Add(int32(count - known))
 		for ; known < count; known++ {
 			partition, first := int32(known), start
@@ -109,7 +102,7 @@ func (c *Client) readAll(parent context.Context, s Subscription, handle func(Bat
 		start = Earliest() // all messages of an added partition are new
 	}
 	readers.Wait()
-	return failure
+	return failure.err
 }
 
 // countPartitions returns 1 for a missing stream, which the call for partition 0 then reports.

@@ -64,26 +64,19 @@ func (c *Client) Work(ctx context.Context, config Worker, handle func(Job) error
 	connected, disconnect := context.WithCancel(context.WithoutCancel(ctx))
 	defer disconnect()
 	var handlers, calls sync.WaitGroup
-	var failure error
-	var once sync.Once
-	fail := func(err error) {
-		if err != nil {
-			once.Do(func() { failure = err })
-			stop()
-		}
-	}
+	failure := firstError{cancel: stop}
 	for range config.Concurrency {
 		handlers.Go(w.runJobs)
 	}
 	// Every stream has partition 0, whose call reports a missing stream or permission.
-	for count := 1; working.Err() == nil; count = c.awaitPartitions(working, config.Stream, count, fail) {
+	for count := 1; working.Err() == nil; count = c.awaitPartitions(working, config.Stream, count, failure.report) {
 		w.mu.Lock()
 		for len(w.partitions) < count {
 			p := &partition{worker: w, number: int32(len(w.partitions)), started: map[int64]*heldJob{}}
 			w.partitions = append(w.partitions, p)
 			plan := plan{name: "worker", stream: config.Stream, turns: &otherTurns, silence: workerSilence,
 				alsoRetry: []Reason{ReasonAborted}, leader: func(leaders map[int32]string) string { return leaders[p.number] }}
-			calls.Go(func() { fail(c.persist(connected, plan, p.attempt)) })
+			calls.Go(func() { failure.report(c.persist(connected, plan, p.attempt)) })
 		}
 		w.mu.Unlock()
 	}
@@ -92,7 +85,7 @@ func (c *Client) Work(ctx context.Context, config Worker, handle func(Job) error
 	w.enter(leaving)
 	defer time.AfterFunc(maxSilence, disconnect).Stop() // a broken call may reconnect this long to deliver its results
 	calls.Wait()
-	return failure
+	return failure.err
 }
 
 // awaitPartitions returns the number of partitions once it exceeds known, or when ctx ends.
