@@ -35,6 +35,14 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int publish_batch(self, DecodedRequest* common, size_t count) except -1
     cdef int publish(self, DecodedRequest* request, CallStream stream) except -1
     cdef int publish_valid(self, DecodedRequest* request, CallStream stream) except -1
+    cdef inline bint fits_nats(self, const EnvelopeLayout* layout) noexcept
+    cdef int refuse_unfit(self, DecodedRequest* request, CallStream stream, const EnvelopeLayout* layout) except -1
+    cdef inline PublishWait wait_for_partition(
+        self, const DecodedRequest* request, StreamRoute route, PublishLane lane, bint is_awaited, bint via_nats,
+    )
+    cdef inline PublishWait wait_for_nats(self, PublishLane lane)
+    cdef inline bint charge_quota(self, const DecodedRequest* request, StreamRoute route) except -1
+    cdef inline int count_published(self, const DecodedRequest* request, StreamRoute route, bint is_awaited) except -1
     cdef list overtaken_parts(self, PublishLane lane)
     cdef int stop(self, PublishWait wait) except -1
     cdef tuple failure_of(self, const DecodedRequest* request)

@@ -247,7 +247,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int publish(self, DecodedRequest* request, CallStream stream) except -1:
         """Publish a request, or answer it with an error. If neither is possible yet, set `wait` and return True.
 
-        `stream` is the result of `find`. The steps that this method calls return the same.
+        `stream` is the result of `find`. `publish_valid` and the methods that stop or refuse return the same.
         """
         cdef StreamRoute route
         cdef bytes error
@@ -279,50 +279,78 @@ cdef class PublishCall(InlineRequestHandler):
         return self.refuse(request, encode_error(ERROR_INTERNAL, b"PUBLISH_AGAIN", self.upstream.closed_reason))
 
     cdef int publish_valid(self, DecodedRequest* request, CallStream stream) except -1:
+        """Send a valid message, unless it is too large, follows a failed one, or has to wait."""
         cdef StreamRoute route = stream.route
         cdef PublishLane lane = self.routing.lanes.lane_of(route, request.partition)
         cdef bint is_awaited = not self.silent and request.policy != POLICY_NONE
         cdef bint via_nats = goes_through_nats(request, lane)
         cdef EnvelopeLayout layout
-        cdef size_t size
+        cdef PublishWait wait
         self.routing.measure(request, stream, lane, is_awaited, &layout)
-        if layout.plain_size < 0:
-            return self.refuse_for_good(request, stream, invalid_request(INVALID_PLAIN_HEADER))
-        size = max(layout.size, <size_t> layout.plain_size)
-        if size > self.upstream.max_message:
-            if not self.passed & PAYLOAD_LIMIT_CHECK:
-                return self.stop(PayloadLimitUnchecked())
-            return self.refuse_for_good(request, stream, too_large_for_nats(size, self.upstream.max_message))
+        if not self.fits_nats(&layout):
+            return self.refuse_unfit(request, stream, &layout)
         if self.responses.failures is not None:
             if (error := self.responses.earlier_failure(route.name, request.partition)) is not None:
                 return self.refuse(request, error)
+        wait = self.wait_for_partition(request, route, lane, is_awaited, via_nats)
+        if wait is not None:
+            return self.stop_or_fail(request, wait, is_placed=True)
+        if via_nats and (wait := self.wait_for_nats(lane)) is not None:
+            return self.stop(wait)
+        if not self.charge_quota(request, route):
+            return self.stop(QuotaExceeded(self.meter))
+        self.count_published(request, route, is_awaited)
+        if via_nats:
+            self.nats.send(request, lane, &layout, is_awaited)
+        else:
+            self.routing.send(request, lane, &layout, is_awaited)
+        return False
+
+    cdef inline bint fits_nats(self, const EnvelopeLayout* layout) noexcept:
+        """Return whether NATS can carry a message, with its envelope and without."""
+        return layout.plain_size >= 0 and max(layout.size, <size_t> layout.plain_size) <= self.upstream.max_message
+
+    cdef int refuse_unfit(self, DecodedRequest* request, CallStream stream, const EnvelopeLayout* layout) except -1:
+        """Refuse a message that NATS cannot carry, after making sure that its size limit is not outdated."""
+        cdef size_t size
+        if layout.plain_size < 0:
+            return self.refuse_for_good(request, stream, invalid_request(INVALID_PLAIN_HEADER))
+        if not self.passed & PAYLOAD_LIMIT_CHECK:
+            return self.stop(PayloadLimitUnchecked())
+        size = max(layout.size, <size_t> layout.plain_size)
+        return self.refuse_for_good(request, stream, too_large_for_nats(size, self.upstream.max_message))
+
+    cdef inline PublishWait wait_for_partition(
+        self, const DecodedRequest* request, StreamRoute route, PublishLane lane, bint is_awaited, bint via_nats,
+    ):
+        """Return why the partition cannot take a message yet, or None if it can."""
         # A unary call delays no other message, and its caller may not wait for a later error.
         if route.flags_of(request.partition) & ROUTE_WAITING and (is_unary(self.kind) or via_nats):
-            return self.stop_or_fail(request, PartitionNotReady(), is_placed=True)
+            return PartitionNotReady()
         if not self.routing.lanes.shares.admits(lane.share_for(is_awaited, request.policy), self.skips_windows):
-            full = WindowFull(lane, lane.share_for(is_awaited, request.policy), self.request_cost)
-            return self.stop_or_fail(request, full, is_placed=True)
-        if via_nats:
-            if not self.passed & LANE_CHECK and (overtaken := self.overtaken_parts(lane)):
-                return self.stop(LaneNotEmpty(overtaken))
-            self.nats = self.nats or NatsSender(self.responses, self.table.copies, self.upstream)
-            if self.nats.is_behind(lane.route):
-                return self.stop(NatsBacklog(lane.route.paced_as))
-        if self.meter is not None and not self.meter.charge(
-            route.quota_owner, request.size, max(request.append.events, 1u),
-        ):
-            return self.stop(QuotaExceeded(self.meter))
+            return WindowFull(lane, lane.share_for(is_awaited, request.policy), self.request_cost)
+        return None
+
+    cdef inline PublishWait wait_for_nats(self, PublishLane lane):
+        """Return why a message cannot go through NATS yet, or None if it can. In that case, `nats` is set."""
+        if not self.passed & LANE_CHECK and (overtaken := self.overtaken_parts(lane)):
+            return LaneNotEmpty(overtaken)
+        self.nats = self.nats or NatsSender(self.responses, self.table.copies, self.upstream)
+        return NatsBacklog(lane.route.paced_as) if self.nats.is_behind(lane.route) else None
+
+    cdef inline bint charge_quota(self, const DecodedRequest* request, StreamRoute route) except -1:
+        """Charge a message to the quotas of the call. Returns False if it has to wait for them."""
+        return self.meter is None or self.meter.charge(route.quota_owner, request.size, max(request.append.events, 1u))
+
+    cdef inline int count_published(self, const DecodedRequest* request, StreamRoute route, bint is_awaited) except -1:
+        """Record that a message has passed all checks and is being sent."""
         if self.counter is not None:
             self.counter.add(route.stream_id, max(request.append.events, 1u), request.size)
         self.passed &= ~LANE_CHECK
         self.sent = route
         if not is_awaited and self.responses.batch is not None:
             self.responses.batch.unanswered -= 1
-        if via_nats:
-            self.nats.send(request, lane, &layout, is_awaited)
-        else:
-            self.routing.send(request, lane, &layout, is_awaited)
-        return False
+        return 0
 
     cdef list overtaken_parts(self, PublishLane lane):
         """Return the parts that a message has to wait for before it goes through NATS."""
