@@ -5,9 +5,22 @@ import uuid
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeVar, final, type_check_only
+from typing import TYPE_CHECKING, Any, Final, TypeVar, final
 
+from trio import Event
 from typing_extensions import Buffer
+
+from liftbridge.util.sync_progress import SyncProgress
+
+# The classes that Cython calls. The condition lets mypy break the import cycles here.
+if TYPE_CHECKING:
+    from liftbridge.log.options import LogOptions
+    from liftbridge.log.saved_producers import SavedProducers
+    from liftbridge.log.state import SegmentSnapshot
+    from liftbridge.log.write_ahead import WriteAheadLog
+    from liftbridge.log.writer import LogWriter
+    from liftbridge.native._wire import ReadCycle
+    from liftbridge.net.poller import SocketPoller
 
 _Writer = TypeVar("_Writer", bound=LogWriterBase)
 
@@ -26,78 +39,6 @@ SEGMENT_HEADER_BYTES: Final[int]
 MAX_LOGS: Final[int]
 PARALLEL_SYNCS: Final[int]
 LATENCY_BOUNDS: Final[tuple[float, ...]]
-
-# -- the Python objects that Cython calls (`native/log/collaborators.pxi`)
-
-@type_check_only
-class Event(Protocol):
-    """`trio.Event`."""
-
-    def set(self) -> None: ...
-
-@type_check_only
-class LogOptions(Protocol):
-    """`LogOptions` in log/options.py."""
-
-    @property
-    def segment_bytes(self) -> int: ...
-    @property
-    def limited_segment_bytes(self) -> int: ...
-    @property
-    def segment_messages(self) -> float: ...
-    @property
-    def segment_max_age_ns(self) -> int: ...
-
-@type_check_only
-class ReadCycle(Protocol):
-    """`ReadCycle` in native/wire/read_cycle.pxi."""
-
-    def later(self, call: Callable[[], object]) -> bool: ...
-
-@type_check_only
-class SavedProducers(Protocol):
-    """`SavedProducers` in log/saved_producers.py."""
-
-    @property
-    def end(self) -> int: ...
-    @property
-    def complete_since(self) -> int: ...
-    @property
-    def removed_end(self) -> int: ...
-    @property
-    def removed_until(self) -> int: ...
-    @property
-    def table(self) -> bytes: ...
-
-@type_check_only
-class SegmentSnapshot(Protocol):
-    """`SegmentSnapshot` in log/state.py."""
-
-    @property
-    def start(self) -> int: ...
-    @property
-    def active(self) -> LogSegment: ...
-
-@type_check_only
-class SocketPoller(Protocol):
-    """`SocketPoller` in net/poller.py."""
-
-    syncing: bool
-
-@type_check_only
-class SyncProgress(Protocol):
-    """`SyncProgress` in util/sync_progress.py."""
-
-    advanced_at: float
-
-@type_check_only
-class WriteAheadLog(Protocol):
-    """`WriteAheadLog` in log/write_ahead.py."""
-
-    def open_ring(self) -> WriteAheadRing | None: ...
-    def record_failure(self, error: Exception, /) -> None: ...
-
-# -- the extension
 
 class ClockSkewPeriodTable:
     def __init__(self, errors: Sequence[tuple[int, int, int]] = ()) -> None: ...
@@ -572,7 +513,7 @@ class GroupCommitFlusherBase:
     ) -> None: ...
     def request(
         self,
-        log: LogWriterBase,
+        log: LogWriter,
         done: Callable[[int], None],
         failed: Callable[[Exception], None],
         *,

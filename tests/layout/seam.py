@@ -2,25 +2,27 @@
 
     tests/python tests/layout/seam.py [EXTENSION ...]      for example `_log`, or `_wire`
 
-A call from Cython to Python is checked in three steps. This module compares each use in Cython with a
-`Protocol` in the extension's stub, mypy compares that Protocol with the Python class where an instance is
-passed in, and mypy's stubtest compares the rest of the stub with the compiled module.
+A call from Cython to Python is checked in three steps. This module compares each use in Cython with the class
+that the source declares for the object, mypy checks that an instance of that class is passed in, and mypy's
+stubtest compares the stub with the compiled module.
 
 Each attribute that Cython looks up at run time must belong to one of these:
 
 | object | declared as | the attribute must be in |
 |---|---|---|
-| a collaborator | `ctypedef object Role` | `class Role(Protocol)` in the stub |
-| any other known class | `ctypedef object Deque  # collections.deque` | the class that the comment names |
+| an instance of one class | `ctypedef object Event  # trio.Event` | the class that the comment names |
+| an instance of one of several | `ctypedef object Owner` | `class Owner(Protocol)` in the stub |
 | an extension type | `cdef class` | that class |
 | a builtin type, or an import | `list`, `import os` | that type or module |
 | a Python class of the extension, or its `self` | `class` | that class in the stub |
 
-Further rules keep an object from getting past mypy:
+A *collaborator* is an object that is declared as a Protocol or as one of our own classes. Further rules keep
+it from getting past mypy:
 
-- A Protocol names only members that Cython uses, and has a docstring that names its implementation.
+- One of our own classes is declared under its own name.
+- A Protocol names only members that Cython uses, and has a docstring that names its implementations.
 - The stub's parameters are those of the source. Where the source declares a collaborator, the stub names
-  its Protocol, and nothing enters an extension as `Any`.
+  its type, and nothing enters an extension as `Any`.
 - A collaborator is assigned only from a value of its type, unless there is a cast.
 - A method that raises NotImplementedError, for a subclass to define, is abstract in the stub.
 """
@@ -111,7 +113,7 @@ def analyse(source: Path, module: str, path: Path) -> Nodes.ModuleNode:
 
 
 class Stub:
-    """The classes and functions of a .pyi file. The module itself counts as the class with the name ""."""
+    """The classes and functions of a .pyi or .py file. The module counts as the class with the name ""."""
 
     def __init__(self, path: Path) -> None:
         self.name = path.name
@@ -159,7 +161,29 @@ def members_of(scope: ast.Module | ast.ClassDef) -> dict[str, Member]:
             members[ast.unparse(node.target)] = node
         elif isinstance(node, ast.Assign):
             members[ast.unparse(node.targets[0])] = node
+    for node in scope.body:
+        if isinstance(node, ast.FunctionDef):
+            members = attributes_set_by(node) | members
     return members
+
+
+def attributes_set_by(method: ast.FunctionDef) -> dict[str, Member]:
+    """Return the attributes that a method sets. One without an annotation has the type of its value."""
+    parameters = {each.arg: each.annotation for each in parameters_of(method)}
+    attributes: dict[str, Member] = {}
+    for node in ast.walk(method):
+        if isinstance(node, ast.AnnAssign):
+            targets, annotation = [node.target], node.annotation
+        elif isinstance(node, ast.Assign):
+            value = node.value
+            targets = node.targets
+            annotation = value.func if isinstance(value, ast.Call) else parameters.get(ast.unparse(value))
+        else:
+            continue
+        for target in targets:
+            if isinstance(target, ast.Attribute) and ast.unparse(target.value) == "self":
+                attributes.setdefault(target.attr, ast.AnnAssign(target, annotation, simple=0))
+    return attributes
 
 
 def is_special(name: str) -> bool:
@@ -370,22 +394,35 @@ def named_class(cython_type: object) -> str | None:
     return comment and comment[1]
 
 
+def is_collaborator(cython_type: object, stub: Stub) -> bool:
+    return declared_name(cython_type) in stub.protocols or is_ours(named_class(cython_type))
+
+
+def is_ours(path: str | None) -> bool:
+    return path is not None and path.startswith("liftbridge.")
+
+
 def admits_only(annotation: ast.AST | None, cython_type: object, stub: Stub) -> bool:
     """Return whether an annotation makes mypy check that a value has a type that Cython only declares."""
-    if (name := declared_name(cython_type)) in stub.protocols:
+    name = declared_name(cython_type)
+    if is_collaborator(cython_type, stub):
         return mentions(annotation, name)
-    if (path := named_class(cython_type) or "").startswith("liftbridge."):
-        return mentions(annotation, path.rpartition(".")[2])
     return name is None or annotation is None or ast.unparse(annotation) != "object"
 
 
 @functools.cache
-def method_in_extension(path: str, name: str) -> Member | None:
-    """Return the declaration of a method if `path` is the dotted name of a class of an extension."""
-    module, _, owner = path.rpartition(".")
-    if module not in EXTENSIONS.values():
+def declarations_of(module: str) -> Stub:
+    path = SOURCE.joinpath(*module.split("."))
+    return Stub(path.with_suffix(".pyi" if module in EXTENSIONS.values() else ".py"))
+
+
+def member_of(path: str | None, name: str) -> Member | None:
+    """Return the declaration of a member if `path` is the dotted name of one of our own classes."""
+    if not is_ours(path) or not inspect.isclass(found := pkgutil.resolve_name(path)):
         return None
-    return Stub(SOURCE.joinpath(*module.split(".")).with_suffix(".pyi")).find(owner, name)
+    classes = (each for each in found.__mro__ if is_ours(each.__module__))
+    members = (declarations_of(each.__module__).members.get(each.__name__, {}).get(name) for each in classes)
+    return next(filter(None, members), None)
 
 
 # -- what the Cython sources use
@@ -446,12 +483,28 @@ class UseChecker(TreeVisitor):
                 None if self._extension_has(node.obj.type, name) else f"{node.obj.type.name} has no `{name}`"
             )
         if (path := self._import_path(node.obj)) is not None:
-            found = pkgutil.resolve_name(path)
-            exists = hasattr(found, name) or name in getattr(found, "__annotations__", ())
-            return None if exists else f"{path} has no `{name}`"
+            return self._problem_in_import(node, path)
         if declared := declared_name(node.obj.type):
             return f"{declared} is neither a Protocol in {self._stub.name}, nor does a comment name its class"
         return f"`.{name}` is looked up on an object without a declared type"
+
+    def _problem_in_import(self, node, path) -> str | None:
+        name = node.attribute
+        declared = declared_name(node.obj.type)
+        if declared and is_ours(path) and not path.endswith(f".{declared}"):
+            return f"{declared} is a second name for {path}"
+        if (member := member_of(path, name)) is not None:
+            is_refused = node.is_target and not is_writable(member)
+            return f"{path}.{name} is assigned, but is read-only" if is_refused else None
+        found = pkgutil.resolve_name(path)
+        exists = hasattr(found, name) or name in getattr(found, "__annotations__", ())
+        return None if exists else f"{path} has no `{name}`"
+
+    def _member(self, lookup) -> Member | None:
+        """Return the declaration of an attribute in the stub or in one of our own classes, if it has one."""
+        if (owner := self._class_in_stub(lookup.obj)) is not None:
+            return self._stub.find(owner, lookup.attribute)
+        return member_of(self._import_path(lookup.obj), lookup.attribute)
 
     def _class_in_stub(self, value) -> str | None:
         """Return the class of the stub that describes a value, if there is one."""
@@ -490,13 +543,10 @@ class UseChecker(TreeVisitor):
     def _signature_of(self, method) -> inspect.Signature | None:
         """Return the signature of a method that is looked up at run time, unless it belongs to a library."""
         name = method.attribute
-        if (owner := self._class_in_stub(method.obj)) is not None:
-            member = self._stub.find(owner, name)
-        elif method.obj.type.is_extension_type and method.obj.type.name in self._definitions.classes:
+        if method.obj.type.is_extension_type and method.obj.type.name in self._definitions.classes:
             functions = (self._definitions.functions.get((each, name)) for each in lineage(method.obj.type))
             return next(map(source_signature, filter(None, functions)), None)
-        else:
-            member = method_in_extension(self._import_path(method.obj) or "", name)
+        member = self._member(method)
         return stub_signature(member) if member and is_method(member) else None
 
     def _check_arguments(self, call, function) -> None:
@@ -509,20 +559,19 @@ class UseChecker(TreeVisitor):
             self._report(call, f"the call does not match {function.attribute}{expected}: {error}")
 
     def _check_assignment(self, target_type, value) -> None:
-        """Report a value that becomes a collaborator although mypy has not compared it with the Protocol."""
+        """Report a value that becomes a collaborator although mypy has not checked its type."""
         target = declared_name(target_type)
         if target is None or not is_written(value):
             return
         value = unwrapped(value)
         lookup = unwrapped(value.function) if isinstance(value, ExprNodes.CallNode) else value
-        if is_lookup(lookup) and (owner := self._class_in_stub(lookup.obj)) is not None:
-            member = self._stub.find(owner, lookup.attribute)
-            if member is not None and not admits_only(value_type(member), target_type, self._stub):
-                self._report(
-                    value, f"{owner}.{lookup.attribute} needs the type {target} in {self._stub.name}"
-                )
-        elif target in self._stub.protocols and (value.is_name or value.is_attribute):
-            if target not in self._types_of(declared_name(value.type)):
+        if is_lookup(lookup) and (member := self._member(lookup)) is not None:
+            if not admits_only(value_type(member), target_type, self._stub):
+                owner = self._class_in_stub(lookup.obj) or self._import_path(lookup.obj)
+                self._report(value, f"{owner}.{lookup.attribute} needs the type {target}")
+        elif is_collaborator(target_type, self._stub) and (value.is_name or value.is_attribute):
+            source = declared_name(value.type)
+            if target not in self._types_of(source):
                 self._report(value, f"a value of the type `{value.type}` is used as {target} without a cast")
 
     def _types_of(self, name) -> list[str]:

@@ -10,6 +10,9 @@ import os
 ctypedef object Role
 ctypedef object Clock
 ctypedef object Deque  # collections.deque
+ctypedef object OwnedPartition  # liftbridge.protocol.group_partitions.OwnedPartition
+ctypedef object Position  # liftbridge.protocol.group_partitions.Position
+ctypedef object Wakeup  # liftbridge.util.wakeup.Wakeup
 
 
 cdef class CommitterBase:
@@ -32,6 +35,13 @@ cdef class CommitterBase:
 
     def wake(self, size):
         raise NotImplementedError
+
+
+def advance(OwnedPartition owned, Wakeup wakeup):
+    cdef Position position = owned.position
+    position.handled += 1
+    if not wakeup.is_set:
+        wakeup.set()
 """
 STUB = '''\
 from abc import abstractmethod
@@ -53,6 +63,8 @@ class CommitterBase:
     def commit(self, size: int) -> None: ...
     @abstractmethod
     def wake(self, size: int) -> None: ...
+
+def advance(owned: OwnedPartition, wakeup: Wakeup) -> None: ...
 '''
 MISTAKES = [
     ("role.advanced(", "role.advnced(", "Role has no `advnced`"),
@@ -77,6 +89,13 @@ MISTAKES = [
     ("(self, Role role)", "(self, role)", "is used as Role"),
     ("clock: Clock | None", "clock: object", "CommitterBase.clock needs the type Clock"),
     ("clock: Clock  # of the role", "clock: object", "Role.clock needs the type Clock"),
+    ("position.handled", "position.handeld", "Position has no `handeld`"),
+    ("wakeup.set()", "wakeup.set(1)", "the call does not match set"),
+    ("wakeup.set()", "wakeup.set = None", "Wakeup.set is assigned"),
+    ("= owned.position", "= owned.tenure", "OwnedPartition.tenure needs the type Position"),
+    ("= owned.position", "= wakeup", "is used as Position"),
+    ("wakeup: Wakeup)", "wakeup: object)", "needs the type Wakeup for `wakeup`"),
+    ("group_partitions.Position", "group_member.Member", "Position is a second name for"),
 ]
 
 

@@ -1,9 +1,13 @@
 """Types of the load generator. `_load.pyx` and `_load_*.pxi` document the classes."""
 
 from collections.abc import Sequence
-from typing import Final, Protocol, type_check_only
+from typing import TYPE_CHECKING, Final
 
 from typing_extensions import Buffer
+
+# The classes that Cython calls. The condition lets mypy break the import cycles here.
+if TYPE_CHECKING:
+    from liftbridge.bench.messages import MessageTemplate
 
 STREAM_ID: Final[int]
 
@@ -134,17 +138,6 @@ class GrpcPublisher(BenchmarkPublisher):
     ) -> None: ...
     @property
     def header_blocks(self) -> list[bytes]: ...
-
-@type_check_only
-class MessageTemplate(Protocol):
-    """`MessageTemplate` in bench/messages.py."""
-
-    @property
-    def data(self) -> bytes: ...
-    @property
-    def stamp_at(self) -> int: ...
-    @property
-    def key_at(self) -> int: ...
 
 class GrpcBatchPublisher(GrpcPublisher):
     def __init__(

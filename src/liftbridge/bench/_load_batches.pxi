@@ -30,7 +30,7 @@ cdef class BatchResponseParser(AckResponseParser):
         return error
 
 
-ctypedef object MessageTemplate
+ctypedef object MessageTemplate  # liftbridge.bench.messages.MessageTemplate
 
 
 cdef struct BatchEntry:

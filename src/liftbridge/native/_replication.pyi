@@ -3,37 +3,38 @@
 import uuid
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, Protocol, TypeAlias, final, type_check_only
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, final, type_check_only
 
-from liftbridge._log import (
-    DeduplicationState,
-    FilterIndex,
-    LogBase,
-    LogReaderBase,
-    LogWriterBase,
-    ReceivedBatches,
-    RecordFilter,
-)
+from trio import Event
+
+from liftbridge._log import FilterIndex, RecordFilter
 from liftbridge.native._wire import ReadCycle, TrafficMeter
+from liftbridge.protocol.group_member import Member
+from liftbridge.protocol.group_partitions import OwnedPartition, Position
+from liftbridge.protocol.group_window import WorkWindow
+from liftbridge.util.wakeup import Wakeup
+
+# The classes that Cython calls. The condition lets mypy break the import cycles here.
+if TYPE_CHECKING:
+    from liftbridge.broker.partitions.replica.partition import PartitionReplica
+    from liftbridge.broker.replication.fetcher import FetcherOwnerInterface as PartitionReplicator
+    from liftbridge.broker.replication.fetcher import ReplicaFetcher
+    from liftbridge.broker.replication.fill_rate import CatchUpWindow
+    from liftbridge.broker.replication.followers import BatchSender
+    from liftbridge.broker.replication.replica import FollowerListener as NatsIntake
+    from liftbridge.broker.replication.replica import ReplicatedLog as ReplicaLog
+    from liftbridge.core.replication.isr import IsrTracker
+    from liftbridge.core.replication.lease import PartitionLeaderLease
+    from liftbridge.core.replication.messages import LogView
+    from liftbridge.log.reader import LogReader
+    from liftbridge.net.rpc.message_stream import Http2MessageStream
+    from liftbridge.net.rpc.request import NonblockingResponseSender
 
 NEVER: Final[float]
 REPORT_OFFSETS: Final[int]
-
-# -- the Python objects that Cython calls (`replication/collaborators.pxi`)
-
-@type_check_only
-class IsrTracker(Protocol):
-    """`IsrTracker` in core/replication/isr.py."""
-
-    @property
-    def committed(self) -> Collection[str]: ...
-    @property
-    def maximal(self) -> Iterable[str]: ...
-    @property
-    def successors(self) -> Iterable[str]: ...
 
 @type_check_only
 class LeaderMessage(Protocol):
@@ -43,224 +44,6 @@ class LeaderMessage(Protocol):
     def leader_epoch(self) -> int: ...
     @property
     def session(self) -> int: ...
-
-@type_check_only
-class Lease(Protocol):
-    """`PartitionLeaderLease` in core/replication/lease.py."""
-
-    @property
-    def until(self) -> float: ...
-    def is_valid(self, now: float, followed_at: Iterable[float]) -> bool: ...
-
-@type_check_only
-class LogOffsets(Protocol):
-    """`Log` in log/log.py, or the simulator's log."""
-
-    @property
-    def start_offset(self) -> int: ...
-    @property
-    def next_offset(self) -> int: ...
-    @property
-    def synced_offset(self) -> int: ...
-    @property
-    def last_epoch(self) -> int: ...
-
-@type_check_only
-class CatchUpWindow(Protocol):
-    """`CatchUpWindow` in broker/replication/fill_rate.py."""
-
-    @property
-    def size(self) -> int: ...
-    def confirm(self, key: _Key, next_offset: int) -> None: ...
-    def forget(self, key: _Key) -> None: ...
-
-@type_check_only
-class FetchReceiver(Protocol):
-    """`BatchSender` in broker/replication/followers.py."""
-
-    def on_fetch(self, partition: LinkedPartition, fetch: FetchPosition) -> None: ...
-    def on_forgotten(self, partition: LinkedPartition) -> None: ...
-    def send_soon(self) -> None: ...
-
-@type_check_only
-class FetcherOwner(Protocol):
-    """`PartitionReplicator` in broker/replication/replicator.py."""
-
-    other_appends: int
-
-@type_check_only
-class FollowedReplica(Protocol):
-    """`ReplicaLog` in broker/partitions/replica/replica_log.py, on a follower."""
-
-    @property
-    def log(self) -> FollowerLog: ...
-    @property
-    def acks_need_sync(self) -> bool: ...
-    def advance(self, high_watermark: int) -> object: ...
-    def request_sync(self, log: LogBase) -> None: ...
-    def notify_cleaner(self) -> None: ...
-    def contain(self, task: str, error: Exception) -> None: ...
-
-@type_check_only
-class FollowerListener(Protocol):
-    """`NatsIntake` in broker/partitions/replica/nats_intake.py."""
-
-    @property
-    def standby(self) -> object: ...
-    def appended(self, received: ReceivedBatches, count: int) -> None: ...
-    def committed(self) -> None: ...
-
-@type_check_only
-class FollowerLog(Protocol):
-    """`Log` in log/log.py."""
-
-    @property
-    def writer(self) -> LogWriterBase: ...
-    @property
-    def deduplication(self) -> DeduplicationState: ...
-
-@type_check_only
-class LeaderRole(Protocol):
-    """`LeaderRole` in broker/partitions/replica/leader_role.py."""
-
-    @property
-    def acks_wait(self) -> bool: ...
-    @property
-    def commit_replicated(self) -> Callable[[], None]: ...
-
-@type_check_only
-class LedReplica(Protocol):
-    """`ReplicaLog` in broker/partitions/replica/replica_log.py, on the leader."""
-
-    @property
-    def role(self) -> LeaderRole: ...
-    @property
-    def high_watermark(self) -> int: ...
-    def contain(self, task: str, error: Exception) -> None: ...
-
-@type_check_only
-class MessageReceiver(Protocol):
-    """`ReplicaFetcher` in broker/replication/fetcher.py."""
-
-    def receive(self, message: LeaderMessage, payload: bytes) -> None: ...
-
-@type_check_only
-class ReadLog(Protocol):
-    """`ReplicaLog` in broker/partitions/replica/replica_log.py, for its readers."""
-
-    @property
-    def reader(self) -> LogReaderBase | None: ...
-    @property
-    def high_watermark(self) -> int: ...
-    @property
-    def sent(self) -> TrafficMeter: ...
-
-@type_check_only
-class ReaderOutlet(Protocol):
-    """A `NonblockingResponseSender` (net/rpc/request.py).
-
-    It is the stream of a call, or the `PartitionFeed` of a member (`PartitionFeedBase` in consume.pxi), or
-    a `ReadThrottle` (broker/quotas/reading.py) in front of either.
-    """
-
-    @property
-    def room(self) -> int: ...
-    def send_at_once(self, data: bytes) -> bool: ...
-
-@type_check_only
-class ReadReplica(Protocol):
-    """`PartitionReplica` in broker/partitions/replica/partition.py."""
-
-    @property
-    def replica_log(self) -> ReadLog: ...
-    @property
-    def metadata(self) -> PartitionRecord: ...
-    @property
-    def cut_off(self) -> object: ...
-    @property
-    def is_final(self) -> bool: ...
-    @property
-    def readable(self) -> bool: ...
-    @property
-    def serves_as_leader(self) -> bool: ...
-
-@type_check_only
-class PartitionRecord(Protocol):
-    """`PartitionRecord` in core/metadata/model.py."""
-
-    @property
-    def purged(self) -> int: ...
-
-@type_check_only
-class CallOutlet(Protocol):
-    """`Http2MessageStream` in net/rpc/message_stream.py."""
-
-    @property
-    def compressor(self) -> Compressor | None: ...
-    @property
-    def responding(self) -> bool: ...
-    def send_at_once(self, data: bytes) -> bool: ...
-
-@type_check_only
-class Compressor(Protocol):
-    """`MessageCompressor` in net/rpc/compression.py."""
-
-    def with_header(self, head: bytes, batch: bytes) -> bytes: ...
-
-@type_check_only
-class Event(Protocol):
-    """`trio.Event`."""
-
-    def set(self) -> None: ...
-
-@type_check_only
-class Member(Protocol):
-    """`Member` in protocol/group_member.py."""
-
-    @property
-    def lease_end(self) -> float: ...
-
-@type_check_only
-class OwnedPartition(Protocol):
-    """`OwnedPartition` in protocol/group_partitions.py."""
-
-    @property
-    def tenure(self) -> Enum: ...
-    @property
-    def position(self) -> Position: ...
-
-@type_check_only
-class Position(Protocol):
-    """`Position` in protocol/group_partitions.py."""
-
-    handled: int
-
-@type_check_only
-class Wakeup(Protocol):
-    """`Wakeup` in util/wakeup.py."""
-
-    @property
-    def is_set(self) -> bool: ...
-    def set(self) -> None: ...
-
-@type_check_only
-class WorkWindow(Protocol):
-    """`WorkWindow` in protocol/group_window.py."""
-
-    @property
-    def max_records(self) -> int: ...
-    @property
-    def max_batches(self) -> int: ...
-    @property
-    def batch_records(self) -> int: ...
-    @property
-    def round_trip(self) -> float: ...
-    def on_notice_committed(self, seconds: float) -> None: ...
-    def on_commit(
-        self, records: int, batches: int, seconds: float, *, has_more: bool, commits: int
-    ) -> None: ...
-
-# -- the extension
 
 @final
 @dataclass
@@ -338,7 +121,7 @@ class LinkedPartition:
     key: Final[_Key]
     fetch_session: Final[FetchSession | None]
     is_declared: Final[bool]
-    def __init__(self, key: _Key, receiver: MessageReceiver | None = None) -> None: ...
+    def __init__(self, key: _Key, receiver: ReplicaFetcher | None = None) -> None: ...
 
 BACKLOG: Final[object]
 
@@ -395,7 +178,7 @@ class LeaderStateMachineBase:
     broker_epochs: Mapping[str, int]
     followers: dict[str, FollowerProgress]
     isr: IsrTracker
-    _log: LogOffsets
+    _log: LogView
     _replicas: tuple[str, ...]
     _durable: bool
     _acks: AckLimitTracker
@@ -405,8 +188,8 @@ class LeaderStateMachineBase:
         self, broker: str, session: int, batches: Iterable[BatchInfo] = (), now: float = ...
     ) -> ReplicationDataMessage | None: ...
     def commit(self) -> int: ...
-    def acks(self, lease: Lease, now: float) -> HighestAckableOffsets: ...
-    def has_lease(self, lease: Lease, now: float) -> bool: ...
+    def acks(self, lease: PartitionLeaderLease, now: float) -> HighestAckableOffsets: ...
+    def has_lease(self, lease: PartitionLeaderLease, now: float) -> bool: ...
     def _verified(self, broker: str) -> FollowerProgress | None: ...
     def _end(self) -> int: ...
     @abstractmethod
@@ -429,7 +212,7 @@ class FollowerStateMachineBase:
     epoch: int
     leader_start: int
     damaged: bool
-    _log: LogOffsets
+    _log: LogView
     _broker: str
     _broker_epoch: int
     _high_watermark: int
@@ -474,7 +257,7 @@ class LinkToLeaderBase:
 
 class LinkToFollowerBase:
     broker: Final[str]
-    receiver: FetchReceiver
+    receiver: BatchSender
     turns: Final[CreditScheduler]
     followed_at: Final[float]
     sent_clock: Final[float]
@@ -501,7 +284,9 @@ class FetchSession:
 class LedPartitionRegistryBase:
     now: Final[Callable[[], float]]
     appended_bytes: int
-    def __init__(self, lease: Lease, read_cycle: ReadCycle, now: Callable[[], float]) -> None: ...
+    def __init__(
+        self, lease: PartitionLeaderLease, read_cycle: ReadCycle, now: Callable[[], float]
+    ) -> None: ...
     @abstractmethod
     def check_isr(self, followers: Any) -> None: ...
 
@@ -530,8 +315,8 @@ class PartitionFollowerTrackerBase:
     def __init__(
         self,
         led: LedPartitionRegistryBase,
-        partition: LedReplica,
-        reader: LogReaderBase,
+        partition: ReplicaLog,
+        reader: LogReader,
         key: _Key,
         machine: LeaderStateMachineBase,
     ) -> None: ...
@@ -556,9 +341,9 @@ class ReplicaFetcherBase:
     _asked_removals_end: int
     def __init__(
         self,
-        server: FetcherOwner,
-        partition: FollowedReplica,
-        listener: FollowerListener,
+        server: PartitionReplicator,
+        partition: ReplicaLog,
+        listener: NatsIntake,
         machine: FollowerStateMachineBase,
     ) -> None: ...
     def receive(self, message: LeaderMessage, payload: bytes) -> None: ...
@@ -573,7 +358,7 @@ class ReplicaFetcherBase:
     @abstractmethod
     def _copy_producers(self) -> None: ...
 
-def may_be_read(partition: ReadReplica, replica: bool) -> bool: ...
+def may_be_read(partition: PartitionReplica, replica: bool) -> bool: ...
 
 class FilteredScanBase:
     only: RecordFilter
@@ -589,7 +374,7 @@ class LiveReaderBase:
     def __init__(
         self,
         readers: LiveReaderSetBase,
-        outlet: ReaderOutlet,
+        outlet: NonblockingResponseSender,
         framing: bytes | int,
         scan: FilteredScanBase | None,
         *,
@@ -606,7 +391,9 @@ class LiveReaderSetBase:
     watchers: Final[dict[LiveReaderBase, Any]]
     index: FilterIndex | None
     wants_reports: bool
-    def __init__(self, partition: ReadReplica, lease: Lease, now: Callable[[], float]) -> None: ...
+    def __init__(
+        self, partition: PartitionReplica, lease: PartitionLeaderLease, now: Callable[[], float]
+    ) -> None: ...
     def add_sleeping(
         self, reader: LiveReaderBase, task: object, offset: int, end: int, is_watcher: bool
     ) -> None: ...
@@ -652,7 +439,7 @@ class ResponseQueueBase(DeferredReaders):
     _uncommitted: Final[deque[UncommittedResponse]]
     def __init__(
         self,
-        outlet: CallOutlet,
+        outlet: Http2MessageStream,
         member: Member,
         window: WorkWindow,
         now: Callable[[], float],

@@ -24,9 +24,8 @@ from libc.string cimport memcmp, memcpy, memset, strdup
 
 include "shared/filter_rules.pxi"
 
-# Python objects, which _table.pyi describes
-ctypedef object ColumnSpec
-ctypedef object TableScan
+ctypedef object TableColumnSpec  # liftbridge.client.arrow.columns.TableColumnSpec
+ctypedef object TableScan  # liftbridge.client.arrow.table.TableScan
 
 cdef extern from "native/table/rows.h" nogil:
     ctypedef bint cbool "bool"
@@ -149,7 +148,7 @@ cdef object _counted(tally counted):
     return counted.count, counted.partition, counted.offset
 
 
-cdef bint _may_be_nested(ColumnSpec declared) except -1:
+cdef bint _may_be_nested(TableColumnSpec declared) except -1:
     return declared.source == "field" and declared.kind != "skipped"
 
 
@@ -157,7 +156,7 @@ cdef class ArrowBatchBuilder:
     """A builder of Arrow record batches, which adds one row per message.
 
     Arguments:
-        columns: a `ColumnSpec` for each column.
+        columns: a `TableColumnSpec` for each column.
         only: the filter for messages; None lets all pass.
         batch_bytes: the approximate size at which a record batch is full.
     """
@@ -200,7 +199,7 @@ cdef class ArrowBatchBuilder:
         c.children = <column*>_zeros(children, sizeof(column))
         c.child_count = children
 
-    cdef _declare(self, column* c, ColumnSpec declared):
+    cdef _declare(self, column* c, TableColumnSpec declared):
         cdef column* entries
         cdef str field = declared.field
         kind = declared.kind
@@ -209,7 +208,7 @@ cdef class ArrowBatchBuilder:
         if (
             kind not in kinds
             or (kind != "struct" and len(children) != (kind == "list"))
-            or not all([_may_be_nested(<ColumnSpec> child) for child in children])
+            or not all([_may_be_nested(<TableColumnSpec> child) for child in children])
         ):
             raise ValueError(f"column {declared.name!r} cannot show {declared.source} as {kind}")
         c.field = self._keep(field.encode())

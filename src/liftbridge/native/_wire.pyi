@@ -1,13 +1,28 @@
 import ssl
 from abc import abstractmethod
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import IntEnum
-from typing import Any, Final, NoReturn, Protocol, final, type_check_only
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, final, type_check_only
 
 from typing_extensions import Buffer, Self
 
-from liftbridge._log import BatchBuilder, DeduplicationState, KeyTable, LogWriterBase
+from liftbridge._log import BatchBuilder, DeduplicationState, KeyTable, LogBase, LogWriterBase
+from liftbridge.protocol.grpc_compression import MessageCodec
 from liftbridge.protocol.reasons import Reason
+
+# The classes that Cython calls. The condition lets mypy break the import cycles here.
+if TYPE_CHECKING:
+    from liftbridge.broker.config.partition_settings import PartitionSettings
+    from liftbridge.broker.partitions.nats.acks import StreamAckSender
+    from liftbridge.broker.partitions.nats.ingest import IngestConnection
+    from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
+    from liftbridge.broker.partitions.replica.leader_role import LeaderRole
+    from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
+    from liftbridge.broker.partitions.replica.role import ReplicaRole
+    from liftbridge.broker.replication.followers import PartitionFollowerTracker
+    from liftbridge.core.metadata.model import PartitionRecord
+    from liftbridge.log.flusher import GroupCommitFlusher
+    from liftbridge.net.rpc.compression import MessageCompressor
 
 class ProtocolError(Exception): ...
 
@@ -312,64 +327,12 @@ class DiskSpaceMonitorBase:
     @abstractmethod
     def look(self) -> None: ...
 
-@type_check_only
-class PartitionMetadata(Protocol):
-    """`PartitionRecord` in core/metadata/model.py."""
-
-    @property
-    def leader_epoch(self) -> int: ...
-
-@type_check_only
-class SyncSettings(Protocol):
-    """`PartitionSettings` in broker/config/partition_settings.py."""
-
-    @property
-    def sync_policy(self) -> str: ...
-    @property
-    def sync_interval(self) -> int: ...
-    @property
-    def sync_bytes(self) -> int: ...
-    @property
-    def batch_max_time(self) -> int: ...
-
-@type_check_only
-class SyncScheduler(Protocol):
-    """`GroupCommitFlusher` in log/flusher.py."""
-
-    def request(
-        self,
-        log: LogWriterBase,
-        done: Callable[[int], None],
-        failed: Callable[[Exception], None],
-        *,
-        delay: float = ...,
-    ) -> None: ...
-
-@type_check_only
-class SyncedRole(Protocol):
-    """`ReplicaRole` in broker/partitions/replica/role.py."""
-
-    def synced(self, offset: int, /) -> None: ...
-
-@type_check_only
-class CommitListener(Protocol):
-    """`CommitWaiters` in broker/partitions/replica/commit_waiters.py."""
-
-    def committed(self) -> None: ...
-
-@type_check_only
-class OpenLog(Protocol):
-    """`Log` in log/log.py."""
-
-    @property
-    def writer(self) -> LogWriterBase: ...
-
 class ReplicaLogBase:
     stream: object
-    metadata: PartitionMetadata
-    role: SyncedRole
-    settings: SyncSettings
-    waiters: CommitListener
+    metadata: PartitionRecord
+    role: ReplicaRole
+    settings: PartitionSettings
+    waiters: CommitWaiters
     high_watermark: int
     active_at: float
     received: FirstAndLastEventTime
@@ -378,9 +341,9 @@ class ReplicaLogBase:
     sync_times: Final[OffsetTimeline]
     commit_times: Final[OffsetTimeline]
     acks_need_sync: Final[bool]
-    def __init__(self, flusher: SyncScheduler, waiters: CommitListener) -> None: ...
+    def __init__(self, flusher: GroupCommitFlusher, waiters: CommitWaiters) -> None: ...
     def advance(self, high_watermark: int) -> int: ...
-    def request_sync(self, log: OpenLog) -> None: ...
+    def request_sync(self, log: LogBase) -> None: ...
     @abstractmethod
     def make_sink(self, owner: SinkOwner) -> PartitionSink: ...
     @abstractmethod
@@ -400,104 +363,22 @@ class BatchGatherer:
     def delay(self, count: int, now: float) -> float: ...
     def appended(self, count: int, unacked: int, now: float) -> None: ...
 
-@type_check_only
-class CommitRole(Protocol):
-    """`LeaderRole` in broker/partitions/replica/leader_role.py."""
-
-    def has_enough_in_sync(self) -> bool: ...
-    def delay_batch(self, seconds: float) -> None: ...
-    def cancel_delay(self) -> None: ...
-    def refuse_batch(self, cause: str) -> None: ...
-    def refuse_failed_batch(self, error: Exception) -> None: ...
-    def report_writes_restored(self) -> None: ...
-    def bound_waiting_acks(self, enough_in_sync: bool) -> None: ...
-
-@type_check_only
-class IntakeSubscriptions(Protocol):
-    """`NatsSubscriptions` in broker/partitions/nats/nats_subscriptions.py."""
-
-    @property
-    def active(self) -> bool: ...
-
-@type_check_only
-class CommitIntake(Protocol):
-    """`NatsIntake` in broker/partitions/replica/nats_intake.py."""
-
-    @property
-    def is_storing(self) -> bool: ...
-    @property
-    def subscriptions(self) -> IntakeSubscriptions | None: ...
-
-@type_check_only
-class IngestLink(Protocol):
-    """`NatsConnection` in net/nats/connection.py, as the one that delivers messages."""
-
-    @property
-    def connected(self) -> bool: ...
-
-@type_check_only
-class AckConnection(Protocol):
-    """`StreamAckSender` in broker/partitions/nats/acks.py."""
-
-    def enqueue(self, data: bytes) -> object: ...
-
-@type_check_only
-class CommitIngest(Protocol):
-    """`IngestConnection` in broker/partitions/nats/ingest.py."""
-
-    acks_awaited: bool
-    batch_count: int
-    blocked_ack_bytes: int
-    @property
-    def connection(self) -> IngestLink: ...
-    @property
-    def ack_latency(self) -> DurationHistogram: ...
-    @property
-    def paused_by(self) -> Collection[object]: ...
-    def resume_reads(self, partition: object) -> None: ...
-
-@type_check_only
-class AckableOffsets(Protocol):
-    """`HighestAckableOffsets` in native/replication/acks.pxi."""
-
-    @property
-    def leader(self) -> int: ...
-    @property
-    def all(self) -> int: ...
-
-@type_check_only
-class ReplicationState(Protocol):
-    """`LeaderStateMachine` in core/replication/leader.py."""
-
-    @property
-    def high_watermark(self) -> int: ...
-
-@type_check_only
-class CommitFollowers(Protocol):
-    """`PartitionFollowerTracker` in broker/replication/followers.py."""
-
-    @property
-    def machine(self) -> ReplicationState: ...
-    def appended(self, size: int) -> None: ...
-    def commit(self) -> AckableOffsets: ...
-    def round_trip(self) -> float: ...
-
 @final
 class BatchCommitter:
     sink: Final[PartitionSink]
-    followers: CommitFollowers | None
+    followers: PartitionFollowerTracker | None
     ended: bool
     refused_batches: int
     def __init__(
         self,
-        role: CommitRole,
+        role: LeaderRole,
         replica: ReplicaLogBase,
-        intake: CommitIntake,
+        intake: NatsIntake,
         *,
         log: LogWriterBase,
         space: DiskSpaceMonitorBase | None,
-        ingest: CommitIngest,
-        acks: AckConnection,
+        ingest: IngestConnection,
+        acks: StreamAckSender,
         clock: Callable[[], int],
     ) -> None: ...
     def end(self) -> None: ...
@@ -1050,26 +931,14 @@ class MessageDispatcher(InlineRequestHandler):
     def take(self, messages: bytes, start: int) -> int: ...
     def close(self) -> None: ...
 
-@type_check_only
-class ResponseCompressor(Protocol):
-    """`MessageCompressor` in net/rpc/compression.py."""
-
-    def compress(self, messages: bytes) -> bytes: ...
-
-@type_check_only
-class RequestCodec(Protocol):
-    """`MessageCodec` in protocol/grpc_compression.py."""
-
-    def decompress(self, data: bytes, limit: int) -> bytes: ...
-
 class Http2MessageStreamBase(InboundHttp2Stream):
     max_message: int
     needed: int
     responding: bool
     mid_message: bool
     inline_handler: InlineRequestHandler | Callable[[bytes], int] | None
-    compressor: ResponseCompressor | None
-    request_codec: RequestCodec | None
+    compressor: MessageCompressor | None
+    request_codec: MessageCodec | None
     flow: Final[ConnectionFlowControl]
     id: Final[int]
     wanted: Final[int]

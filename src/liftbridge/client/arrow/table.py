@@ -178,7 +178,7 @@ class Table:
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         """Return a new Arrow C stream in a PyCapsule. `requested_schema` is ignored."""
-        return stream_capsule(_TableScan(self))
+        return stream_capsule(TableScan(self))
 
     def __repr__(self) -> str:
         return f"<table of stream {self._query.stream!r}: {', '.join(self.columns)}>"
@@ -321,7 +321,7 @@ class Table:
                 self._misfits[misfit.name] = max(misfit.count, self._misfits.get(misfit.name, 0))
 
 
-class _TableScan:
+class TableScan:
     """One pass over a table, with the interface that `stream_capsule` expects."""
 
     def __init__(self, table: Table) -> None:

@@ -45,7 +45,7 @@ cdef class GroupCommitFlusherBase:
         self._flush_ended = -INFINITY
         self.counts = [0] * (len(LATENCY_BOUNDS) + 1)
 
-    def request(self, SyncedLog log, done, failed, *, double delay=0) -> None:
+    def request(self, LogWriter log, done, failed, *, double delay=0) -> None:
         """Request a sync of a log within `delay` seconds, or sooner if an earlier request is due first.
 
         After the sync, one callback is called in this thread: `done` with the new synced offset, or `failed` with the
@@ -84,7 +84,7 @@ cdef class GroupCommitFlusherBase:
     cpdef _begin(self, list logs):
         """Start a flush while none is running. Raises RuntimeError if no worker thread can be started."""
         cdef list descriptors = [], rest = []
-        cdef SyncedLog log
+        cdef LogWriter log
         self._flush_began = self.progress.advanced_at = time.perf_counter()
         if self._write_ahead is not None and (small := with_small_tails(logs)):
             logs = self.begin_frame(logs, small)
@@ -131,7 +131,7 @@ cdef class GroupCommitFlusherBase:
         """Collect the results of `SyncThread`. Return True, so that the poller keeps watching it."""
         cdef dict taken = self.in_thread
         cdef list errors = self._thread.end(), results = []
-        cdef SyncedLog log
+        cdef LogWriter log
         self._poller.syncing = False
         # Finish all syncs before the first callback, so that a callback that raises leaves no log locked.
         if self.in_frame:

@@ -133,7 +133,7 @@ cdef class LinkedPartition:
     """
 
     cdef readonly object key
-    cdef MessageReceiver receiver
+    cdef ReplicaFetcher receiver
     cdef readonly FetchSession fetch_session
     cdef readonly bint is_declared
     cdef int64_t alias
@@ -141,7 +141,7 @@ cdef class LinkedPartition:
     # The values of the last data record. `session` is -1 before the first, and the last two before its first batch.
     cdef int64_t session, leader_epoch, high_watermark, log_start, next_offset, epoch
 
-    def __init__(self, key, MessageReceiver receiver=None):
+    def __init__(self, key, ReplicaFetcher receiver=None):
         self.key = key
         self.receiver = receiver
         self.session = -1

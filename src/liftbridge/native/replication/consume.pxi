@@ -122,14 +122,14 @@ cdef class ResponseQueueBase(DeferredReaders):
     cdef readonly WorkWindow window
     cdef readonly Wakeup advanced, room
     cdef readonly Deque _uncommitted, _unsent
-    cdef CallOutlet outlet
+    cdef Http2MessageStream outlet
     cdef Member member
     cdef readonly int64_t records, _last_id
     cdef readonly double _committed_at
     cdef public bint is_draining
     cdef int64_t batches  # uncommitted responses with records
 
-    def __init__(self, CallOutlet outlet, Member member, WorkWindow window, now, Wakeup advanced, Wakeup room):
+    def __init__(self, Http2MessageStream outlet, Member member, WorkWindow window, now, Wakeup advanced, Wakeup room):
         self.outlet = outlet
         self.member = member
         self.now = now
@@ -151,7 +151,7 @@ cdef class ResponseQueueBase(DeferredReaders):
         cdef UncommittedResponse response = UncommittedResponse.__new__(UncommittedResponse)
         cdef uint8_t number[11]
         cdef bytes head, frame
-        cdef Compressor compressor
+        cdef MessageCompressor compressor
         response.id = self._last_id = self._last_id + 1
         response.records = records
         response.sent_at = self.now()

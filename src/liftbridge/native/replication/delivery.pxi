@@ -32,7 +32,7 @@ cdef enum:
 cdef double MAX_DEFERRAL_SECONDS = 0.25  # after this long, a reader has a backlog, which its task delivers
 
 
-cpdef bint may_be_read(ReadReplica partition, bint replica) except -1:
+cpdef bint may_be_read(PartitionReplica partition, bint replica) except -1:
     """Return whether this server may serve a reader of a partition. With `replica`, a follower may too."""
     return not partition.cut_off and (partition.readable if replica else partition.serves_as_leader)
 
@@ -62,7 +62,7 @@ cdef class LiveReaderBase:
     """The base of `LiveReader` (broker/partitions/reading/live.py): sends commits to a sleeping subscription."""
 
     cdef readonly LiveReaderSetBase readers
-    cdef readonly ReaderOutlet outlet
+    cdef readonly NonblockingResponseSender outlet
     cdef readonly FilteredScanBase scan
     cdef readonly int64_t number  # watchers are served in this order
     cdef DeferredReaders deferred  # None unless it may be deferred
@@ -71,8 +71,8 @@ cdef class LiveReaderBase:
     cdef int64_t next_offset, end
 
     def __init__(
-        self, LiveReaderSetBase readers not None, ReaderOutlet outlet, framing, FilteredScanBase scan, *, bint replica,
-        DeferredReaders deferred,
+        self, LiveReaderSetBase readers not None, NonblockingResponseSender outlet, framing, FilteredScanBase scan, *,
+        bint replica, DeferredReaders deferred,
     ):
         self.readers = readers
         self.outlet = outlet
@@ -134,15 +134,15 @@ cdef class LiveReaderBase:
 cdef class LiveReaderSetBase:
     """The base of `LiveReaderSet`: serves the sleeping readers of a partition. The subclass has the Trio code."""
 
-    cdef readonly ReadReplica partition
+    cdef readonly PartitionReplica partition
     cdef readonly dict unindexed, watchers  # the tasks of the sleeping readers
     cdef public FilterIndex index  # once there is a watcher
     cdef public bint wants_reports  # whether the next commit has to call `schedule_reports`
     cdef int64_t last_number, watched_offset, watched_timestamp
-    cdef Lease lease
+    cdef PartitionLeaderLease lease
     cdef object now
 
-    def __init__(self, ReadReplica partition, Lease lease, now):
+    def __init__(self, PartitionReplica partition, PartitionLeaderLease lease, now):
         self.partition = partition
         self.lease = lease
         self.now = now
@@ -151,7 +151,7 @@ cdef class LiveReaderSetBase:
 
     def add_sleeping(self, LiveReaderBase reader not None, task, int64_t offset, int64_t end, bint is_watcher) -> None:
         """Serve a reader from `offset`, which is not committed yet, until it has reached `end`."""
-        cdef ReadLog replica_log = self.partition.replica_log
+        cdef ReplicaLog replica_log = self.partition.replica_log
         if not self.watchers:
             self.watched_offset = replica_log.high_watermark + 1
         reader.next_offset = offset
@@ -168,9 +168,9 @@ cdef class LiveReaderSetBase:
         cdef int64_t limit, begin, filtered_offsets = 0
         cdef dict reads = {}
         cdef list concerned = list(self.unindexed) if only is None else [only]
-        cdef ReadReplica partition = self.partition
+        cdef PartitionReplica partition = self.partition
         cdef PartitionRecord metadata = partition.metadata
-        cdef ReadLog replica_log = partition.replica_log
+        cdef ReplicaLog replica_log = partition.replica_log
         cdef LogReader log = replica_log.reader
         cdef TrafficMeter sent = replica_log.sent
         if partition.is_final or partition.cut_off or log is None:

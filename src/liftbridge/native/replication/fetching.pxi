@@ -7,10 +7,10 @@
 cdef class ReplicaFetcherBase:
     """The base of `ReplicaFetcher`: what runs for each message of the leader."""
 
-    cdef readonly FetcherOwner _server
-    cdef readonly FollowedReplica partition
-    cdef FollowerListener listener
-    cdef readonly FollowerLog _log
+    cdef readonly PartitionReplicator _server
+    cdef readonly ReplicaLog partition
+    cdef NatsIntake listener
+    cdef readonly Log _log
     cdef LogWriter writer
     cdef DeduplicationState deduplication
     cdef readonly FollowerStateMachineBase machine
@@ -20,7 +20,7 @@ cdef class ReplicaFetcherBase:
     cdef public int64_t _asked_removals_end
 
     def __init__(
-        self, FetcherOwner server, FollowedReplica partition, FollowerListener listener,
+        self, PartitionReplicator server, ReplicaLog partition, NatsIntake listener,
         FollowerStateMachineBase machine not None,
     ):
         self._server = server

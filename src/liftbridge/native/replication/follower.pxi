@@ -28,7 +28,7 @@ cdef class FollowerStateMachineBase:
 
     cdef public str _broker
     cdef public int64_t epoch, leader_start, _broker_epoch, _high_watermark, _leader_committed
-    cdef public LogOffsets _log
+    cdef public LogView _log
     cdef public bint damaged, _answered
     cdef int64_t session
     cdef FetchPosition reported
@@ -62,7 +62,7 @@ cdef class FollowerStateMachineBase:
         return None if self.session == NO_SESSION else self._report()
 
     cpdef FetchPosition _report(self):
-        cdef LogOffsets log = self._log
+        cdef LogView log = self._log
         self.reported = FetchPosition(
             self._broker, self._broker_epoch, self.epoch, self.session, log.next_offset, log.last_epoch,
             min(log.next_offset, log.synced_offset), log.start_offset, self.leader_time,

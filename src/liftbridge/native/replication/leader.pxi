@@ -14,7 +14,7 @@ cdef class LeaderStateMachineBase:
     cdef public IsrTracker isr
     cdef public Mapping broker_epochs
     cdef public dict followers
-    cdef public LogOffsets _log
+    cdef public LogView _log
     cdef public object _replicas
     cdef public bint _durable
     cdef public AckLimitTracker _acks
@@ -112,12 +112,12 @@ cdef class LeaderStateMachineBase:
         self.high_watermark = max(self.high_watermark, least - 1)
         return self.high_watermark
 
-    cpdef HighestAckableOffsets acks(self, Lease lease, double now):
+    cpdef HighestAckableOffsets acks(self, PartitionLeaderLease lease, double now):
         """Return the offsets up to which acks may be sent."""
         cdef bint acks_ahead = not self._handovers and self.has_lease(lease, now)
         return self._acks.limits(self._end(), self.high_watermark, acks_ahead, now < lease.until)
 
-    cpdef bint has_lease(self, Lease lease, double now) except -1:
+    cpdef bint has_lease(self, PartitionLeaderLease lease, double now) except -1:
         """Whether the lease is valid, so that the leader may send acks without consulting other brokers."""
         if self.retired or self.may_be_replaced:
             return False

@@ -95,7 +95,7 @@ cdef class LinkToFollowerBase:
     """
 
     cdef readonly str broker
-    cdef public FetchReceiver receiver
+    cdef public BatchSender receiver
     cdef readonly CreditScheduler turns
     cdef readonly double followed_at, sent_clock
     cdef readonly int64_t position, marked

@@ -44,14 +44,14 @@ cdef class SplitBatch:
 cdef class LedPartitionRegistryBase:
     """The base of `LedPartitionRegistry`: the links that have something to send in this read cycle."""
 
-    cdef readonly Lease lease
+    cdef readonly PartitionLeaderLease lease
     cdef ReadCycle read_cycle
     cdef readonly object now
     cdef public int64_t appended_bytes
     cdef readonly dict _awaiting_lease
     cdef dict due
 
-    def __init__(self, Lease lease, ReadCycle read_cycle, now):
+    def __init__(self, PartitionLeaderLease lease, ReadCycle read_cycle, now):
         self.lease = lease
         self.read_cycle = read_cycle
         self.now = now
@@ -239,13 +239,13 @@ cdef class PartitionFollowerTrackerBase:
 
     cdef readonly LedPartitionRegistryBase _led
     cdef readonly LeaderStateMachineBase machine
-    cdef readonly LedReplica partition
+    cdef readonly ReplicaLog partition
     cdef readonly object key
     cdef LogReader reader
     cdef readonly dict _sessions  # by `BatchSenderBase`
 
     def __init__(
-        self, LedPartitionRegistryBase led not None, LedReplica partition, LogReader reader, key,
+        self, LedPartitionRegistryBase led not None, ReplicaLog partition, LogReader reader, key,
         LeaderStateMachineBase machine not None,
     ):
         self._led = led
@@ -339,7 +339,7 @@ cdef class PartitionFollowerTrackerBase:
                 seconds = sender.link.round_trip
         return seconds
 
-    cdef inline LeaderRole role(self):
+    cdef inline ReplicaRole role(self):
         return self.partition.role
 
     cdef delay_watermark(self):

@@ -11,15 +11,15 @@
 #
 # Uses: bytes, gathering, pending_records, partition, progress
 
-ctypedef object AckableOffsets
-ctypedef object AckConnection
-ctypedef object CommitFollowers
-ctypedef object CommitIngest
-ctypedef object CommitIntake
-ctypedef object CommitRole
-ctypedef object IngestLink
-ctypedef object IntakeSubscriptions
-ctypedef object ReplicationState
+ctypedef object HighestAckableOffsets  # liftbridge.native._replication.HighestAckableOffsets
+ctypedef object IngestConnection  # liftbridge.broker.partitions.nats.ingest.IngestConnection
+ctypedef object LeaderRole  # liftbridge.broker.partitions.replica.leader_role.LeaderRole
+ctypedef object LeaderStateMachine  # liftbridge.core.replication.leader.LeaderStateMachine
+ctypedef object NatsConnection  # liftbridge.net.nats.connection.NatsConnection
+ctypedef object NatsIntake  # liftbridge.broker.partitions.replica.nats_intake.NatsIntake
+ctypedef object NatsSubscriptions  # liftbridge.broker.partitions.nats.nats_subscriptions.NatsSubscriptions
+ctypedef object PartitionFollowerTracker  # liftbridge.broker.replication.followers.PartitionFollowerTracker
+ctypedef object StreamAckSender  # liftbridge.broker.partitions.nats.acks.StreamAckSender
 
 cdef enum:
     # The maximum size of a partition's pending acks. Beyond it, the leader role pauses reading or sends negative acks.
@@ -31,15 +31,15 @@ cdef enum:
 cdef class BatchCommitter:
     """The data path of a partition leader: it owns the sink, appends its batches, commits them and releases acks.
 
-    The stub (native/_wire.pyi) declares its collaborators, and names their classes. `clock` returns ns since the epoch.
+    `clock` returns ns since the epoch.
     """
 
-    cdef CommitRole role
-    cdef CommitIntake intake
+    cdef LeaderRole role
+    cdef NatsIntake intake
     cdef ReplicaLogBase replica
     cdef LogWriterBase log
     cdef readonly PartitionSink sink
-    cdef public CommitFollowers followers  # the other replicas, or None if there are none
+    cdef public PartitionFollowerTracker followers  # the other replicas, or None if there are none
     cdef readonly bint ended  # whether this leader has stopped storing messages
     cdef int64_t blocked_ack_bytes  # its part of `IngestConnection.blocked_ack_bytes`
     cdef public uint64_t refused_batches  # how many batches in a row could not be written
@@ -47,12 +47,12 @@ cdef class BatchCommitter:
     cdef bint batch_waits  # whether the role's timer or the next commit will call `append`
     cdef bint has_timer  # whether that is the timer
     cdef DiskSpaceMonitorBase space  # None if the free space does not matter
-    cdef CommitIngest ingest
-    cdef IngestLink nats
-    cdef AckConnection acks
+    cdef IngestConnection ingest
+    cdef NatsConnection nats
+    cdef StreamAckSender acks
     cdef object clock
     # The metadata objects that were last read, and the values derived from them.
-    cdef PartitionMetadata metadata
+    cdef PartitionRecord metadata
     cdef object stream
     cdef uint64_t epoch
     cdef bint enough_in_sync
@@ -63,8 +63,8 @@ cdef class BatchCommitter:
     cdef bint timed_commit  # whether the timed batch has acks that wait for the commit
 
     def __init__(
-        self, CommitRole role, ReplicaLogBase replica not None, CommitIntake intake, *, LogWriterBase log not None,
-        DiskSpaceMonitorBase space, CommitIngest ingest, AckConnection acks, clock,
+        self, LeaderRole role, ReplicaLogBase replica not None, NatsIntake intake, *, LogWriterBase log not None,
+        DiskSpaceMonitorBase space, IngestConnection ingest, StreamAckSender acks, clock,
     ):
         self.role = role
         self.intake = intake
@@ -100,7 +100,7 @@ cdef class BatchCommitter:
 
     def admits(self) -> bool:
         """Return whether publish calls may add messages to the sink directly. They must not pass held messages."""
-        cdef IntakeSubscriptions subscriptions
+        cdef NatsSubscriptions subscriptions
         if self.ended or self.sink.is_queueing or not self.intake.is_storing:
             return False
         subscriptions = self.intake.subscriptions
@@ -247,8 +247,8 @@ cdef class BatchCommitter:
         """Advance the high watermark as far as the ISR allows, and release acks. This replica has stored everything
         below `offset` as durably as the sync policy requires."""
         cdef int64_t high_watermark = self.replica.high_watermark
-        cdef AckableOffsets limits
-        cdef ReplicationState machine
+        cdef HighestAckableOffsets limits
+        cdef LeaderStateMachine machine
         if self.followers is not None:
             limits = self.followers.commit()
             machine = self.followers.machine

@@ -1,9 +1,9 @@
-ctypedef object CommitListener
-ctypedef object OpenLog
-ctypedef object PartitionMetadata
-ctypedef object SyncedRole
-ctypedef object SyncScheduler
-ctypedef object SyncSettings
+ctypedef object CommitWaiters  # liftbridge.broker.partitions.replica.commit_waiters.CommitWaiters
+ctypedef object GroupCommitFlusher  # liftbridge.log.flusher.GroupCommitFlusher
+ctypedef object LogBase  # liftbridge._log.LogBase
+ctypedef object PartitionRecord  # liftbridge.core.metadata.model.PartitionRecord
+ctypedef object PartitionSettings  # liftbridge.broker.config.partition_settings.PartitionSettings
+ctypedef object ReplicaRole  # liftbridge.broker.partitions.replica.role.ReplicaRole
 
 cdef struct TimelineEntry:
     int64_t end  # the entry covers the offsets from the previous entry's end up to this one
@@ -61,16 +61,16 @@ cdef class DiskSpaceMonitorBase:
 
 cdef class ReplicaLogBase:
     cdef public object stream
-    cdef public PartitionMetadata metadata
-    cdef public SyncedRole role
+    cdef public PartitionRecord metadata
+    cdef public ReplicaRole role
     cdef public int64_t high_watermark
     cdef public double active_at
     cdef FirstAndLastEventTime _received
     cdef readonly TrafficMeter stored, sent
     cdef readonly OffsetTimeline sync_times, commit_times
-    cdef readonly CommitListener waiters
-    cdef SyncScheduler flusher
-    cdef SyncSettings _settings
+    cdef readonly CommitWaiters waiters
+    cdef GroupCommitFlusher flusher
+    cdef PartitionSettings _settings
     cdef readonly bint acks_need_sync  # this and the next three attributes are derived from `settings`
     cdef bint delays_syncs
     cdef double batch_seconds

@@ -163,7 +163,7 @@ cdef class ReplicaLogBase:
         self.sync_times = OffsetTimeline()
         self.commit_times = OffsetTimeline()
 
-    def __init__(self, SyncScheduler flusher, CommitListener waiters):
+    def __init__(self, GroupCommitFlusher flusher, CommitWaiters waiters):
         self.flusher = flusher
         self.waiters = waiters
 
@@ -180,7 +180,7 @@ cdef class ReplicaLogBase:
         return self._settings
 
     @settings.setter
-    def settings(self, SyncSettings settings):
+    def settings(self, PartitionSettings settings):
         self._settings = settings
         self.acks_need_sync = settings.sync_policy == "always"
         self.delays_syncs = settings.sync_policy == "interval"
@@ -194,7 +194,7 @@ cdef class ReplicaLogBase:
             self.waiters.committed()
         return 0
 
-    def request_sync(self, OpenLog log) -> None:
+    def request_sync(self, LogBase log) -> None:
         """Request a sync as the sync policy requires. Rolled segments are synced even under the policy `never`."""
         self.request_sync_of(<LogWriterBase?> log.writer)
 

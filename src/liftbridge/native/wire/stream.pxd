@@ -1,5 +1,5 @@
-ctypedef object ResponseCompressor
-ctypedef object RequestCodec
+ctypedef object MessageCompressor  # liftbridge.net.rpc.compression.MessageCompressor
+ctypedef object MessageCodec  # liftbridge.protocol.grpc_compression.MessageCodec
 
 
 cdef class InlineRequestHandler:
@@ -16,8 +16,8 @@ cdef class Http2MessageStreamBase(InboundHttp2Stream):
     cdef public bint mid_message  # whether a task has sent only part of a message
     # An `InlineRequestHandler`, or a function that gets the requests and returns how many bytes it has handled.
     cdef public object inline_handler
-    cdef public ResponseCompressor compressor  # None if the caller has not asked for one
-    cdef public RequestCodec request_codec  # None if there must be no compressed requests
+    cdef public MessageCompressor compressor  # None if the caller has not asked for one
+    cdef public MessageCodec request_codec  # None if there must be no compressed requests
     cdef int64_t full_window
     cdef int64_t extra_window  # the part of `full_window` that it has gained
     cdef readonly int64_t wanted  # the size of the reservation for which the call waits, or 0
