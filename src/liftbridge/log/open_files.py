@@ -34,8 +34,8 @@ DEFAULT_OPEN_FILES = 8192
 MAX_EVICTION_ATTEMPTS = 8
 
 
-class EvictableLogProtocol(Protocol):
-    """The part of `LogWriter` that is needed to close the file of an idle log."""
+class LogWriter(Protocol):
+    """What closing the file of an idle log needs of the class of this name in `writer.py`."""
 
     @property
     def sync_lock(self) -> threading.Lock: ...
@@ -53,7 +53,7 @@ class OpenLogFileLimiter:
     def __init__(self, capacity: int = DEFAULT_OPEN_FILES) -> None:
         self.capacity = capacity
         self._on_collected = self._drop  # bound once, so all weak references share one callback
-        self._queue: OrderedDict[weakref.ref[EvictableLogProtocol], None] = OrderedDict()
+        self._queue: OrderedDict[weakref.ref[LogWriter], None] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._queue)
@@ -69,7 +69,7 @@ class OpenLogFileLimiter:
                 return
             self._evict_first(may_sync=True)
 
-    def add(self, log: EvictableLogProtocol) -> None:
+    def add(self, log: LogWriter) -> None:
         """Register a log that has opened its file, and evict others if too many are open. Does not block."""
         # A log that is garbage collected without being closed leaves the queue, too.
         self._queue[weakref.ref(log, self._on_collected)] = None
@@ -78,7 +78,7 @@ class OpenLogFileLimiter:
                 return
             self._evict_first(may_sync=False)
 
-    def discard(self, log: EvictableLogProtocol) -> None:
+    def discard(self, log: LogWriter) -> None:
         self._drop(weakref.ref(log))
 
     def sync_waiting(self) -> None:
@@ -103,7 +103,7 @@ class OpenLogFileLimiter:
             return
         self._queue[reference] = None
 
-    def _close_file(self, log: EvictableLogProtocol, may_sync: bool) -> bool:
+    def _close_file(self, log: LogWriter, may_sync: bool) -> bool:
         if log.release_descriptor():
             return True
         # Do not wait for a running sync: the caller may be the event loop, which has to complete that sync.
@@ -113,5 +113,5 @@ class OpenLogFileLimiter:
             log.sync()
         return log.release_descriptor()
 
-    def _drop(self, reference: weakref.ref[EvictableLogProtocol]) -> None:
+    def _drop(self, reference: weakref.ref[LogWriter]) -> None:
         self._queue.pop(reference, None)

@@ -20,8 +20,7 @@ from liftbridge.util.wakeup import Wakeup
 # The classes that Cython calls. The condition lets mypy break the import cycles here.
 if TYPE_CHECKING:
     from liftbridge.broker.partitions.replica.partition import PartitionReplica
-    from liftbridge.broker.replication.fetcher import FetcherOwnerInterface as PartitionReplicator
-    from liftbridge.broker.replication.fetcher import ReplicaFetcher
+    from liftbridge.broker.replication.fetcher import PartitionReplicator, ReplicaFetcher
     from liftbridge.broker.replication.fill_rate import CatchUpWindow
     from liftbridge.broker.replication.followers import BatchSender
     from liftbridge.broker.replication.replica import FollowerListener as NatsIntake

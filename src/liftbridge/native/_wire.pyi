@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
     from liftbridge.broker.partitions.replica.role import ReplicaRole
     from liftbridge.broker.replication.followers import PartitionFollowerTracker
-    from liftbridge.core.metadata.model import PartitionRecord
+    from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
     from liftbridge.log.flusher import GroupCommitFlusher
     from liftbridge.net.rpc.compression import MessageCompressor
 
@@ -328,7 +328,7 @@ class DiskSpaceMonitorBase:
     def look(self) -> None: ...
 
 class ReplicaLogBase:
-    stream: object
+    stream: StreamRecord
     metadata: PartitionRecord
     role: ReplicaRole
     settings: PartitionSettings

@@ -45,8 +45,8 @@ DEAD_LETTER_BATCH_SIZE = 1000
 logger = logging.getLogger("liftbridge.queues")
 
 
-class RunningQueueProtocol(Protocol):
-    """The members of `RunningQueue` that the management of its dead jobs needs."""
+class RunningQueue(Protocol):
+    """What the management of dead jobs needs of the class of this name in `running.py`."""
 
     name: pb.Name
     partition: PartitionReplica
@@ -75,7 +75,7 @@ class DeadJobManager:
         wakeup: set by the queue when there are dead letters to store.
     """
 
-    def __init__(self, queue: RunningQueueProtocol, dead_letters: DeadLetterStore) -> None:
+    def __init__(self, queue: RunningQueue, dead_letters: DeadLetterStore) -> None:
         self.problem = ""
         self.wakeup = Wakeup()
         self._queue = queue

@@ -50,8 +50,8 @@ PRODUCERS_RETRY_DELAY = 10.0
 logger = logging.getLogger("liftbridge.replication")
 
 
-class FetcherOwnerInterface(Protocol):
-    """The interface of the `PartitionReplicator` that its fetchers use."""
+class PartitionReplicator(Protocol):
+    """What fetchers need of the class of this name in `replicator.py`."""
 
     broker: str
     other_appends: int
@@ -85,11 +85,11 @@ class ReplicaFetcher(ReplicaFetcherBase):
     link: LinkToLeader | None
     machine: FollowerStateMachine
     partition: ReplicatedLog
-    _server: FetcherOwnerInterface
+    _server: PartitionReplicator
 
     def __init__(
         self,
-        server: FetcherOwnerInterface,
+        server: PartitionReplicator,
         partition: ReplicatedLog,
         listener: FollowerListener,
         machine: FollowerStateMachine,

@@ -38,8 +38,8 @@ _RECEIVE_BATCH_BYTES = 64 * 1024  # bytes of messages that `GrpcClientCall.recei
 _MAX_INLINE_BYTES = 32 * 1024
 
 
-class CallOwner(Protocol):
-    """What a call needs of its `GrpcClientConnection`."""
+class GrpcClientConnection(Protocol):
+    """What a call needs of the class of this name in `connection.py`."""
 
     options: Options
     writer: FrameWriter
@@ -84,7 +84,7 @@ class GrpcClientCall:
         "token_is_new",
     )
 
-    def __init__(self, connection: CallOwner, call_id: int, method: str, send_window: int) -> None:
+    def __init__(self, connection: GrpcClientConnection, call_id: int, method: str, send_window: int) -> None:
         self._connection = connection
         self._writer = connection.writer
         self.id = call_id

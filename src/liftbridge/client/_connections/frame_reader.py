@@ -53,8 +53,11 @@ _STATUS_OF_RESET: dict[int, StatusCode] = {
 }
 
 
-class ReaderOwner(Protocol):
-    """What a reader needs of its `GrpcClientConnection`, which handles the events that concern all calls."""
+class GrpcClientConnection(Protocol):
+    """What a reader needs of the class of this name in `connection.py`.
+
+    That class handles the events that concern all calls.
+    """
 
     address: str
     options: Options
@@ -74,7 +77,7 @@ class FrameReader(Http2Endpoint):
 
     def __init__(
         self,
-        connection: ReaderOwner,
+        connection: GrpcClientConnection,
         calls: Mapping[int, GrpcClientCall],
         activity: ConnectionActivity,
         credentials: AuthTokenProvider | None,

@@ -37,8 +37,8 @@ from liftbridge.core.raft.progress import RaftFollowerProgress, ReplicationMode
 from liftbridge.core.raft.ready import MembershipRefusal
 
 
-class RaftNodeInterface(Protocol):
-    """The interface of a Raft node that its leader state uses."""
+class RaftStateMachine(Protocol):
+    """What the state of a leader needs of the class of this name in `core.py`."""
 
     node_id: NodeId
     options: RaftNodeOptions
@@ -75,7 +75,7 @@ class RaftLeaderState:
         lost: whether a majority has not answered for too long.
     """
 
-    def __init__(self, core: RaftNodeInterface) -> None:
+    def __init__(self, core: RaftStateMachine) -> None:
         self._core = core
         self._log = core.log
         self._options = core.options

@@ -36,26 +36,15 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
+
+from liftbridge.native._wire import StandbyBuffer
 
 # The usual upper bound, in seconds, both for a subscription to reach all NATS servers and for the delay
 # between the arrivals of a message at two subscribers.
 USUAL_SKEW = 0.1
 # A message counts as missed if it has not arrived this many seconds after it reached another subscriber.
 MAX_SKEW = 5.0
-
-
-class MatchingBuffer(Protocol):
-    """The part of `StandbyBuffer` that these rules use."""
-
-    position: int
-    evicted: int
-
-    def align(self, first_position: int, first_end: int, position: int, end: int) -> None: ...
-    def release(self, committed: int) -> None: ...
-    def forget_doubtful(self, position: int) -> None: ...
-    def forget_messages(self, position: int) -> tuple[int, int] | None: ...
-    def forget_records(self, position: int) -> int: ...
 
 
 class _Sample(NamedTuple):
@@ -82,7 +71,7 @@ class ListenerState:
             it had received until then.
     """
 
-    def __init__(self, buffer: MatchingBuffer) -> None:
+    def __init__(self, buffer: StandbyBuffer) -> None:
         self._buffer = buffer
         self._evicted = buffer.evicted
         self._samples: deque[_Sample] = deque()

@@ -26,7 +26,7 @@ from .context import CallContext
 from .errors import Status
 from .headers import ParsedRequestHeaders
 from .messages import EncodedGrpcMessages
-from .stream import Http2ConnectionProtocol, Http2ServerStream
+from .stream import GrpcServerConnection, Http2ServerStream
 
 InlineHandler: TypeAlias = Callable[[bytes, "InlineUnaryCall"], bool]
 """An inline function: receives the undecoded request and returns whether it accepts the call. It
@@ -44,7 +44,7 @@ class InlineUnaryCall:
 
     def __init__(
         self,
-        connection: Http2ConnectionProtocol,
+        connection: GrpcServerConnection,
         stream_id: int,
         head: ParsedRequestHeaders,
         stream: Http2ServerStream | None = None,

@@ -36,8 +36,8 @@ _EARLY_PYTHON_CLIENT = ("user-agent", PYTHON_CLIENT)
 _DISCARD_WINDOW = http2.MAX_WINDOW // 2
 
 
-class Http2ConnectionProtocol(StreamCarrier, Protocol):
-    """The part of a connection that its streams and calls use. `connection.py` documents the members."""
+class GrpcServerConnection(StreamCarrier, Protocol):
+    """What streams and calls need of the class of this name in `connection.py`, which documents it."""
 
     limits: RpcLimits
     budget: BufferBudget
@@ -74,13 +74,13 @@ class Http2ServerStream(Http2MessageStream):
         "streaming",
     )
 
-    connection: Http2ConnectionProtocol
+    connection: GrpcServerConnection
 
     def __init__(
         self,
         flow: ConnectionFlowControl,
         stream_id: int,
-        connection: Http2ConnectionProtocol,
+        connection: GrpcServerConnection,
         head: headers.ParsedRequestHeaders,
         send_window: int,
     ) -> None:

@@ -17,13 +17,10 @@ import secrets
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Protocol
 
-from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.partitions.nats.nats_subscriptions import NatsSubscriptions, SubjectSubscriptions
 from liftbridge.broker.partitions.nats.plain_subjects import stream_prefix
-from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
-from liftbridge.native._wire import KeyRouterSink, PartitionSink
+from liftbridge.native._wire import KeyRouterSink, PartitionSink, ReplicaLogBase
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 
 # A leader on shared subscriptions sends this to its successor in place of a queue group. It cannot be
@@ -33,18 +30,10 @@ SHARED_GROUP = " "
 Spawn = Callable[[Callable[[], Awaitable[None]]], None]
 
 
-class Replica(Protocol):
-    """The current metadata of a replica."""
-
-    stream: StreamRecord
-    metadata: PartitionRecord
-    settings: PartitionSettings
-
-
 class _StreamSubscriptions:
     """The subscriptions to the subjects of one stream, and their members by partition."""
 
-    def __init__(self, connection: NatsConnection, spawn: Spawn, replica: Replica) -> None:
+    def __init__(self, connection: NatsConnection, spawn: Spawn, replica: ReplicaLogBase) -> None:
         stream = replica.stream
         self.members: dict[int, _Member] = {}
         self._required_by: set[_Member] = set()
@@ -79,7 +68,7 @@ class SharedSubscriptions:
         self._streams: dict[uuid.UUID, _StreamSubscriptions] = {}
 
     def create(
-        self, replica: Replica, spawn: Spawn, sink: PartitionSink, group: str, *, is_joined: bool
+        self, replica: ReplicaLogBase, spawn: Spawn, sink: PartitionSink, group: str, *, is_joined: bool
     ) -> NatsSubscriptions:
         """Return subscriptions that have not started. `is_joined` says that another server is in `group`."""
         stream = replica.stream
@@ -92,7 +81,7 @@ class SharedSubscriptions:
             return _Member(self._streams, replica, self._connection, spawn, group, sink)
         return NatsSubscriptions(self._connection, spawn, group, sink, is_balanced=bool(stream.group))
 
-    def is_taken(self, replica: Replica) -> bool:
+    def is_taken(self, replica: ReplicaLogBase) -> bool:
         """Return whether this replica's ended leadership still collects the messages for the next leader."""
         shared = self._streams.get(replica.stream.stream_id)
         return shared is not None and replica.metadata.id in shared.members
@@ -113,7 +102,7 @@ class _Member(NatsSubscriptions):
     def __init__(
         self,
         streams: dict[uuid.UUID, _StreamSubscriptions],
-        replica: Replica,
+        replica: ReplicaLogBase,
         connection: NatsConnection,
         spawn: Spawn,
         group: str,

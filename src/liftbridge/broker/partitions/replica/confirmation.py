@@ -27,8 +27,8 @@ from liftbridge.core.metadata.model import PartitionRecord
 FOLLOWER_POLL_INTERVAL = 0.1
 
 
-class LedReplica(Protocol):
-    """A replica that may be the leader (`replica_log.py`)."""
+class ReplicaLog(Protocol):
+    """What a confirmation needs of the class of this name in `replica_log.py`."""
 
     metadata: PartitionRecord
 
@@ -36,7 +36,7 @@ class LedReplica(Protocol):
     def followed_at(self) -> float: ...
 
 
-Replica = TypeVar("Replica", bound=LedReplica)
+Replica = TypeVar("Replica", bound=ReplicaLog)
 
 
 class LeaderConfirmer:

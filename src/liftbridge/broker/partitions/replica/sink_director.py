@@ -39,8 +39,8 @@ _STANDBY_MODES = {
 logger = logging.getLogger("liftbridge.partition")
 
 
-class DirectedIntake(Protocol):
-    """What a `SinkDirector` reads from its `NatsIntake`."""
+class NatsIntake(Protocol):
+    """What a `SinkDirector` needs of the class of this name in `nats_intake.py`."""
 
     replica: ReplicaLog
     state: IntakeState
@@ -64,7 +64,7 @@ class SinkDirector:
 
     __slots__ = ("_intake", "committer", "refused_before_queueing", "sink")
 
-    def __init__(self, intake: DirectedIntake) -> None:
+    def __init__(self, intake: NatsIntake) -> None:
         self._intake = intake
         self.sink: PartitionSink | None = None
         self.committer: BatchCommitter | None = None
