@@ -26,7 +26,7 @@ from liftbridge.broker.cursors.store import NO_POSITION
 from liftbridge.broker.groups.admin import describe_members, describe_position, reader_position
 from liftbridge.broker.groups.backlogs import BacklogLookup
 from liftbridge.broker.publishing.publishers import PUBLISHERS
-from liftbridge.broker.queues.admin import QueueAdmin
+from liftbridge.broker.queues.admin import DESCRIBE_TIMEOUT, QueueAdmin
 from liftbridge.broker.requests import NoResponse
 from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.stream_info.offsets import OffsetRange, PartitionOffsetLookup
@@ -45,9 +45,8 @@ from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
 MAX_POSITIONS = 20_000
 # How long the leader of a partition of `__cursors` may take to return all its pages.
 CURSORS_TIMEOUT = 2.5
-# The timeout for describing all work queues. It is longer than the three seconds that `QueueAdmin` waits for
-# each partition.
-QUEUES_TIMEOUT = 4.0
+# The timeout for describing all work queues. It is longer than `QueueAdmin` waits for each partition.
+QUEUES_TIMEOUT = DESCRIBE_TIMEOUT + 1.0
 
 _Response = cluster_pb2.DescribeReadersResponse
 
