@@ -33,12 +33,7 @@ from liftbridge.client._queues.delays import DeliverAt, delayed
 from liftbridge.client._queues.methods import ClientWorkQueueMixin
 from liftbridge.client._streams.existing_stream import check_existing_stream
 from liftbridge.client._streams.keyed import KeyReader, append_request
-from liftbridge.client._streams.stream_subjects import (
-    NO_DURABILITY,
-    NO_KEYED_STREAMS,
-    log_warnings,
-    subjects_of,
-)
+from liftbridge.client._streams.stream_subjects import log_warnings, subjects_of
 from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscription
 from liftbridge.client._subscribe.coverage import offsets_between, period_between, report_uncovered
 from liftbridge.client._subscribe.latest import LatestMessageSearch
@@ -216,7 +211,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             created = api_pb2.CreateStreamResponse.FromString(response)
             log_warnings(created)
             if durability == REPLICATED and not created.replicated:
-                await self._undo_creation(name, NO_DURABILITY, timeout)
+                await self._undo_creation(name, "the setting durability", timeout)
             if keyed or key_from_subject:
                 await self._confirm_keyed(name, timeout)
             return True
@@ -237,10 +232,11 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         """Undo the creation of a stream if the original server has ignored that it should be keyed."""
         created = (await self.metadata([name], timeout=timeout)).streams.get(name)
         if created is not None and not created.keyed:
-            await self._undo_creation(name, NO_KEYED_STREAMS, timeout)
+            await self._undo_creation(name, "keyed streams", timeout)
 
-    async def _undo_creation(self, name: str, text: str, timeout: float | None) -> None:
-        """Delete a new stream that lacks a requested setting, and raise UnsupportedError with `text`."""
+    async def _undo_creation(self, name: str, feature: str, timeout: float | None) -> None:
+        """Delete a new stream that lacks a requested feature, and raise UnsupportedError."""
+        text = f"this server does not know {feature}"
         try:
             await self.delete_stream(name, timeout=timeout)
         except RpcError as error:

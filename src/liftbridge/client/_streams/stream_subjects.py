@@ -7,9 +7,6 @@ from collections.abc import Sequence
 
 from liftbridge.proto import api_pb2, cluster_pb2
 
-NO_KEYED_STREAMS = "this server does not know keyed streams"
-NO_DURABILITY = "this server does not know the setting durability"
-
 
 def subjects_of(given: str | Sequence[str]) -> list[str]:
     """Convert one subject or a sequence of subjects to a list without duplicates."""
