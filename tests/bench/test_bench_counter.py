@@ -103,7 +103,7 @@ def test_counts_do_not_depend_on_chunk_boundaries(call, positions):
     assert counter.message_bytes == sum(map(len, messages))
     assert counter.data_frames == sum(isinstance(frame, DataFrame) for frame in frames)
     assert counter.ended
-    assert grpc_status(counter.header_blocks) == (8, "")
+    assert grpc_status(counter.header_blocks) == (8, "", "")
     pings = [frame for frame in frames if isinstance(frame, PingFrame) and "ACK" not in frame.flags]
     settings = [frame for frame in frames if isinstance(frame, SettingsFrame) and "ACK" not in frame.flags]
     assert [a.opaque_data for a in answers if isinstance(a, PingFrame)] == [p.opaque_data for p in pings]
@@ -218,7 +218,7 @@ def test_headers_in_several_frames_are_one_block():
     assert not counter.ended
     counter.feed(wire(ContinuationFrame(1, block[7:], flags=["END_HEADERS"])))
     assert counter.ended
-    assert grpc_status(counter.header_blocks) == (5, "no such stream")
+    assert grpc_status(counter.header_blocks) == (5, "no such stream", "")
 
 
 def test_padded_headers_with_priority():

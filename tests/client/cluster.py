@@ -110,6 +110,7 @@ class Node:
             if self._cluster.falls_after == offset:
                 self._cluster.falls_after = None
                 self._cluster.leader = self._cluster.next_leader
+                context.set_trailing_metadata(self._cluster.fall_trailers)
                 context.abort(*self._cluster.fall)
         context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "Stop offset reached")
 
@@ -119,8 +120,9 @@ class Cluster:
 
     Attributes: `leader` of its partition; `in_sync`, its in-sync replicas; `falls_after`, the offset after
     which the leader breaks a subscription off and `next_leader` leads; `fall`, the status and text with which
-    it does so; `refusals`, the status that a call is answered with by server and method; `calls`, which were
-    made, by server and method, apart from metadata; `gaps`, by offset, where the log then begins.
+    it does so, and `fall_trailers`; `refusals`, the status that a call is answered with by server and method;
+    `calls`, which were made, by server and method, apart from metadata; `gaps`, by offset, where the log then
+    begins.
     """
 
     def __init__(self) -> None:
@@ -129,6 +131,7 @@ class Cluster:
         self.messages = 10
         self.falls_after: int | None = None
         self.fall = (grpc.StatusCode.UNAVAILABLE, "the server is stopping")
+        self.fall_trailers: list[tuple[str, str]] = []
         self.refusals: dict[tuple[str, str], grpc.StatusCode] = {}
         self.calls: list[tuple[str, str]] = []
         self.gaps: dict[int, tuple[int, ...]] = {}

@@ -683,16 +683,7 @@ def test_message_is_acked_only_by_its_own_stream(owner):
             "UNKNOWN",
             "the partition leader could not store the message: the disk is full",
         ),
-        (
-            {"ackError": "UNKNOWN", "reason": "the partition is readonly; x"},
-            "READONLY",
-            "the partition is readonly; x",
-        ),
-        (
-            {"ackError": "UNKNOWN", "reason": "the header Nats-TTL is not a duration"},
-            "BAD_REQUEST",
-            "the header Nats-TTL is not a duration",
-        ),
+        ({"ackError": "UNKNOWN", "reason": "x", "reasonCode": "BAD_REQUEST"}, "BAD_REQUEST", "x"),
         ({"ackError": "UNKNOWN", "reason": "x", "reasonCode": "READONLY"}, "READONLY", "x"),
         (
             {"ackError": "UNKNOWN", "reason": "the header is lost", "reasonCode": "UNKNOWN"},

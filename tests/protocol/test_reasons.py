@@ -1,4 +1,4 @@
-"""The table that finds reasons in the texts of older servers, and the trailer that makes it unnecessary."""
+"""The reasons in the texts of the original server, and the trailer in which our server sends them."""
 
 import re
 from pathlib import Path
@@ -14,56 +14,29 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.error_texts import reason_in_text
 from liftbridge.protocol.reasons import ERROR_CLASSES, ErrorClass, Reason, classify
 
-TEXTS = [
-    ("NOT_FOUND", "No such stream: {name}", "STREAM_NOT_FOUND"),
-    ("NOT_FOUND", "No such partition: there is no stream {name}", "STREAM_NOT_FOUND"),
-    ("NOT_FOUND", "stream {name} was deleted", "STREAM_DELETED"),
-    ("NOT_FOUND", "No such partition: stream {name} has no partition 3", "PARTITION_NOT_FOUND"),
-    ("NOT_FOUND", "there is no consumer group {name}; the first consumer creates it", "GROUP_NOT_FOUND"),
-    ("NOT_FOUND", "stream {name} has no queue {name}", "QUEUE_NOT_FOUND"),
-    ("NOT_FOUND", "No such broker: {name}", "SERVER_NOT_FOUND"),
-    (
-        "FAILED_PRECONDITION",
-        "Server not partition leader: partition 0 of stream {name} is paused",
-        "NOT_LEADER",
-    ),
-    ("FAILED_PRECONDITION", "partition 0 of stream {name} is paused", "PARTITION_PAUSED"),
-    ("FAILED_PRECONDITION", "partition 0 of stream {name} is readonly; SetStreamReadonly", "READONLY"),
-    ("INTERNAL", "no known metadata leader", "NO_CONTROLLER"),
-    ("INVALID_ARGUMENT", "the stream needs a NATS subject", "SUBJECT_MISSING"),
-    ("INVALID_ARGUMENT", "no setting of stream {name} is to be changed", "NOTHING_TO_CHANGE"),
-    ("RESOURCE_EXHAUSTED", "the stop position is reached", "STOP_REACHED"),
-    ("RESOURCE_EXHAUSTED", "End of readonly partition", "END_OF_READONLY"),
-    ("INVALID_ARGUMENT", "the subscription would stop at 1, before it starts at 2", "EMPTY_RANGE"),
-    ("UNKNOWN", "incorrect expected offset", "INCORRECT_OFFSET"),
-    ("RESOURCE_EXHAUSTED", "a request message of 9 bytes; the limit is 8", "MESSAGE_TOO_LARGE"),
-    ("RESOURCE_EXHAUSTED", "grpc: received message larger than max (9 vs. 8)", "MESSAGE_TOO_LARGE"),
-    ("INTERNAL", "the message is larger than NATS max_payload", "MESSAGE_TOO_LARGE"),
-    ("RESOURCE_EXHAUSTED", "client {name} is above its quota; publish again", "PUBLISH_AGAIN"),
-    ("INTERNAL", "the server has no connection to NATS", "NATS_UNAVAILABLE"),
-    ("INTERNAL", "lost its connection to NATS: the message may have been stored or not", "OUTCOME_UNKNOWN"),
-    (
-        "UNKNOWN",
-        "could not store it: earlier messages of its producer are missing",
-        "EARLIER_MESSAGES_MISSING",
-    ),
-    ("UNKNOWN", "its producer is not known any more; it may have been stored or not", "PRODUCER_FORGOTTEN"),
-    ("RESOURCE_EXHAUSTED", "the call's metadata take 9 bytes; the limit is 8", "RESOURCE_EXHAUSTED"),
-    ("UNKNOWN", "the leader's disk is full, so it cannot store to {name}", "UNKNOWN"),
-    ("PERMISSION_DENIED", "The client is not authorized to call Publish on {name}", "PERMISSION_DENIED"),
-]
 
-
-def test_no_name_changes_the_reason():
-    phrases = ["larger-orders", "max_payload", *(text for _, text, _ in TEXTS)]
-    names = [f"{quote}: {phrase}" for phrase in phrases for quote in ("", "'", "'\"", "\\")]
-    for code, text, reason in TEXTS:
-        for name in names:
-            assert reason_in_text(code, text.format(name=repr(name))) == reason, (text, name)
-
-
-def test_truncated_quotation_is_still_a_quotation():
-    assert reason_in_text("UNKNOWN", "cannot store to 'x; publish again") == "UNKNOWN"
+@pytest.mark.parametrize(
+    ("code", "text", "reason"),
+    [
+        ("NOT_FOUND", "No such stream: orders", "STREAM_NOT_FOUND"),
+        ("NOT_FOUND", "no such partition: 3", "PARTITION_NOT_FOUND"),
+        ("FAILED_PRECONDITION", "Server not partition leader", "NOT_LEADER"),
+        ("FAILED_PRECONDITION", "readonly partition: 0", "READONLY"),
+        ("INTERNAL", "no known metadata leader", "NO_CONTROLLER"),
+        ("INVALID_ARGUMENT", "Subject is invalid", "SUBJECT_MISSING"),
+        ("INVALID_ARGUMENT", "Stop offset is before start offset: 1 < 2", "EMPTY_RANGE"),
+        ("RESOURCE_EXHAUSTED", "Stop offset reached", "STOP_REACHED"),
+        ("RESOURCE_EXHAUSTED", "Stream is empty", "STOP_REACHED"),
+        ("RESOURCE_EXHAUSTED", "End of readonly partition", "END_OF_READONLY"),
+        ("UNKNOWN", "incorrect expected offset", "INCORRECT_OFFSET"),
+        ("RESOURCE_EXHAUSTED", "grpc: received message larger than max (9 vs. 8)", "MESSAGE_TOO_LARGE"),
+        ("UNKNOWN", "failed to publish to NATS: nats: maximum payload exceeded", "MESSAGE_TOO_LARGE"),
+        ("INTERNAL", "Stop offset reached", "INTERNAL"),
+        ("INTERNAL", "Failed to delete stream: no known metadata leader", "INTERNAL"),
+    ],
+)
+def test_text_of_the_original_server_has_a_reason(code, text, reason):
+    assert reason_in_text(code, text) == reason
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from virtual_cluster.calls import create, poll, poll_for, rpc, send_all
+from virtual_cluster.calls import all_values, create, poll, poll_for, rpc, send_all
 from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet
@@ -77,6 +77,24 @@ async def test_compressed_stream_takes_about_its_stored_size_on_the_link(cluster
     await poll_for(5000, copied)
     (source,) = (await rpc("s1", "DescribeStreams", streams=[STREAM])).streams
     assert cluster.network.carried["s1", "m1"] < 2 * source.bytes[0]
+
+
+@scenario
+async def test_source_that_is_too_old_is_reported_and_copied_after_its_upgrade(cluster):
+    async def advice():
+        async with target.client() as client:
+            (contents,) = (await client.cluster.contents([STREAM])).values()
+        return contents.problem.advice if contents.problem else ""
+
+    target = await form_pair(cluster)
+    await create("s1")
+    await send_all("s1", values := [b"%d" % number * 1000 for number in range(5)])
+    cluster.network.rewrite = lambda _, data: data.replace(b"/SubscribeBatches", b"/SubscribeUnknown")
+    await mirror()
+    await poll(advice, lambda text: "runs release 0.9.0 or later" in text)
+    cluster.network.rewrite = lambda _, data: data
+    await poll_for(5, copied)
+    assert await all_values("m1") == values
 
 
 @scenario

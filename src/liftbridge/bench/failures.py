@@ -29,13 +29,13 @@ class Failure:
     reason: str = ""
 
     @classmethod
-    def of_status(cls, status: int | None, text: str) -> Failure:
+    def of_status(cls, status: int | None, text: str, reason: str = "") -> Failure:
         """Return the failure of a call that ended with this gRPC status, or without one."""
         if status is None:
             return cls("the call was cut off", "UNAVAILABLE")
         code = next((each.name for each in StatusCode if each == status), "UNKNOWN")
         text = unquote(text) or "no text"
-        return cls(f"{code}: {text}", code, reason_in_text(code, text))
+        return cls(f"{code}: {text}", code, reason or reason_in_text(code, text))
 
     def with_advice(self) -> str:
         """Return the text, followed by the next step for a user of the benchmark."""

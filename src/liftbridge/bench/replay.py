@@ -26,6 +26,7 @@ from liftbridge.bench.target import BenchmarkSubscriber, SubscriberResult
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.reasons import TRAILER
 
 HTTP2_WINDOW = http2.DEFAULT_WINDOW
 SILENCE_MS = 30_000
@@ -105,9 +106,9 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
 
     def _check_end(self, expected: int) -> None:
         counter = self._counter
-        status, text = grpc_status(counter.header_blocks)
+        status, text, reason = grpc_status(counter.header_blocks)
         if status != RESOURCE_EXHAUSTED:
-            raise self._error(Failure.of_status(status, text).with_advice())
+            raise self._error(Failure.of_status(status, text, reason).with_advice())
         if counter.messages != expected:
             raise self._error(f"the server ended it ({text}), but {expected - 1:,} messages were expected")
 
@@ -145,8 +146,8 @@ async def connect(
         )
 
 
-def grpc_status(header_blocks: list[bytes]) -> tuple[int | None, str]:
-    """Return status and text from the header blocks of a call; (None, "") without a status."""
+def grpc_status(header_blocks: list[bytes]) -> tuple[int | None, str, str]:
+    """Return the status, the text and the reason in the header blocks of a call. The status may be None."""
     decoder = Decoder()
     headers: dict[str, str] = {}
     try:
@@ -155,7 +156,8 @@ def grpc_status(header_blocks: list[bytes]) -> tuple[int | None, str]:
     except HPACKError as error:
         raise BenchError(f"the server's headers cannot be decoded: {error}") from error
     status = headers.get("grpc-status", "")
-    return (int(status) if status.isdigit() else None), headers.get("grpc-message", "")
+    text, reason = headers.get("grpc-message", ""), headers.get(TRAILER, "")
+    return (int(status) if status.isdigit() else None), text, reason
 
 
 def _request(block: bytes, request: api_pb2.SubscribeRequest) -> bytes:

@@ -346,15 +346,13 @@ def from_status(code: StatusCode, message: str, *, may_have_run: bool = True, re
     return _CLASSES.get(code, RpcError)(code, message, may_have_run=may_have_run, reason=reason)
 
 
-ONLY_ONE_SUBJECT = "this server knows only streams with one subject"
-
-
 @contextmanager
 def several_subjects(request: api_pb2.CreateStreamRequest) -> Iterator[None]:
-    """Raise UnsupportedError if the server rejects a creation because it supports only one subject."""
+    """Raise UnsupportedError if the original server rejects a creation, because it supports one subject."""
     try:
         yield
     except InvalidArgumentError as error:
         if request.moreSubjects and request.moreSubjects[0] and error.reason == Reason.SUBJECT_MISSING:
-            raise UnsupportedError.of(Reason.UNIMPLEMENTED, ONLY_ONE_SUBJECT) from error
+            text = "this server knows only streams with one subject"
+            raise UnsupportedError.of(Reason.UNIMPLEMENTED, text) from error
         raise

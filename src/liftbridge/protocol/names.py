@@ -10,7 +10,7 @@ API_SERVICE = "/proto.API/"
 CLUSTER_SERVICE = "/liftbridge.cluster.Cluster/"
 QUEUE_SERVICE = "/liftbridge.queue.Queue/"
 
-# The user agent of the Python client. Since 0.4.0, a space and the version follow.
+# The user agent of the Python client, which a space and the version follow.
 PYTHON_CLIENT = "liftbridge-python"
 # The calls that read a partition. They differ only in how messages are encoded.
 SUBSCRIBE_METHODS = ("Subscribe", "SubscribeBatches")

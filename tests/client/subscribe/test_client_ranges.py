@@ -100,8 +100,8 @@ def test_exhausted_resource_is_not_the_end_of_a_range(all_partitions):
 @both_kinds
 def test_failed_read_fails_again_instead_of_ending(all_partitions):
     with Cluster() as cluster, sync.connect(*cluster.addresses) as client:
-        text = "the log is damaged at offset 5: a batch with the offsets 5 to 7"
-        cluster.falls_after, cluster.fall = 4, (grpc.StatusCode.DATA_LOSS, text)
+        cluster.falls_after, cluster.fall = 4, (grpc.StatusCode.DATA_LOSS, "the log is damaged")
+        cluster.fall_trailers = [("liftbridge-damaged-offsets", "5-7")]
         with client.subscribe(STREAM, all_partitions=all_partitions, start=0, stop=9) as messages:
             for _ in range(2):
                 with pytest.raises(lc.RpcError) as raised:

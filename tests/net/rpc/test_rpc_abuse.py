@@ -280,14 +280,6 @@ async def test_oversized_message_is_refused_before_it_arrives(api, connect):
     assert await client.alive()
 
 
-async def test_ended_call_is_reset_for_a_client_that_would_leave_it_open(api, connect):
-    client = await connect(api.port)
-    head = client.headers("/proto.API/Publish", user_agent="liftbridge-python")
-    await client.send(head, DataFrame(head.stream_id, b"\0\x00\x50\x00\x00"))
-    assert (await client.trailers(head.stream_id))["grpc-status"] == "8"
-    assert await client.reset(head.stream_id) == 0
-
-
 async def test_data_beyond_the_window_resets_the_stream(api, connect):
     client = await connect(api.port)
     head = client.headers("/proto.API/PublishAsync")

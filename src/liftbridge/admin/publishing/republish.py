@@ -114,9 +114,6 @@ async def retry(client: lc.Client, job: DeadJobRef) -> str:
     as_new_job = f"`--to {shlex.quote(job.stream)}` publishes it as a new job, for all groups"
     try:
         before = await client.cluster.retry_job(job.stream, job.group, job.offset, partition=job.partition)
-    except lc.UnsupportedError as error:
-        text = f"this is a dead letter, and the server cannot retry a single job ({error.message})"
-        raise CommandError(f"{text}. `queue retry` retries all dead jobs, and {as_new_job}") from error
     except lc.NotFoundError as error:
         text = f"this is the dead letter of {name}, whose queue no longer exists: {error.message}"
         raise CommandError(f"{text}. {as_new_job}", ExitStatus.NOT_FOUND) from error

@@ -19,6 +19,7 @@ from liftbridge.client.errors import (
     TlsError,
     TokenRefusedError,
     UnauthenticatedError,
+    UnsupportedError,
 )
 from liftbridge.protocol.conditions import StatusCondition
 
@@ -49,4 +50,6 @@ def source_error(source: str, stream: str, error: LiftbridgeError) -> MirrorErro
     advice = "check the source and the connection to it; the mirror continues by itself"
     if isinstance(error, RpcError) and error.code is StatusCode.DATA_LOSS:
         advice = "repair the log in the source; the mirror continues by itself"
+    elif isinstance(error, UnsupportedError):
+        advice = "check that the source runs release 0.9.0 or later; the mirror then continues by itself"
     return MirrorError(StatusCondition.MIRROR_UNREACHABLE, f"source {source} cannot be read: {text}", advice)

@@ -183,7 +183,10 @@ async def scan(
             )
         except CorruptBatchError as error:
             if not await partition.repaired(max(offset, error.first_offset), "reader"):
-                raise rpc_error(Reason.DATA_LOSS, f"the log of {partition} is damaged: {error}") from error
+                failure = rpc_error(Reason.DATA_LOSS, f"the log of {partition} is damaged: {error}")
+                if error.first_offset >= 0:
+                    failure.status.damaged_offsets = error.first_offset, error.next_offset - 1
+                raise failure from error
             continue
         except LogClosedError as error:
             raise deposed(partition) from error

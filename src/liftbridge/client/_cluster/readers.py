@@ -1,7 +1,7 @@
 """`Cluster.readers`, which lists the readers and publishers of a stream.
 
-The RPC `DescribeReaders` normally returns all readers. If the server is too old or the authorization policy
-denies that RPC, the client falls back to `DescribeGroups` for the groups and `ExportStream` for the cursors.
+The RPC `DescribeReaders` normally returns all readers. If the server lacks that RPC or the authorization
+policy denies it, the client falls back to `DescribeGroups` for the groups and `ExportStream` for the cursors.
 
 Invariant: `StreamReaders.incomplete` or `publishers_incomplete` has a reason for everything that could not be
 determined.

@@ -18,7 +18,6 @@ from liftbridge import __version__
 from liftbridge.client._connections.proxies import http_error
 from liftbridge.client.errors import ConflictError, Reason, RpcError, StatusCode, from_status
 from liftbridge.protocol import http2, reasons
-from liftbridge.protocol.error_texts import damaged_offsets_in_text
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
 from liftbridge.protocol.names import API_SERVICE, PYTHON_CLIENT
 
@@ -105,8 +104,8 @@ def status_error(
         )
         if error.code is StatusCode.DATA_LOSS or error.reason == Reason.OFFSETS_REUSED:
             first, _, last = trailers.get(reasons.DAMAGED_OFFSETS_TRAILER, "").partition("-")
-            is_sent = first.isdecimal() and last.isdecimal()
-            error.damaged_offsets = (int(first), int(last)) if is_sent else damaged_offsets_in_text(text)
+            if first.isdecimal() and last.isdecimal():
+                error.damaged_offsets = int(first), int(last)
         elif error.reason == Reason.KEY_CONFLICT:
             error = error.reworded(ConflictError)
             newest = trailers.get(reasons.NEWEST_OFFSET_TRAILER, "")

@@ -189,7 +189,7 @@ class Table:
     def _filtered(self, rows: ArrowBatchBuilder, chunk: MessageChunk) -> ArrowBatchBuilder:
         """Configure `rows` with the query's filter for the chunk's partition, and return it.
 
-        The filter is applied here because file sources and older servers return all messages.
+        The filter is applied here because file sources and the original server return all messages.
         """
         if self._query.filter:
             rows.set_filter(self._rules(chunk.partition if self._has_suffixes else None))

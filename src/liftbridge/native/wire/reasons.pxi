@@ -2,7 +2,7 @@
 #
 # Uses: bytes
 
-from liftbridge.protocol.error_texts import reason_in_ack, with_advice
+from liftbridge.protocol.error_texts import with_advice
 from liftbridge.protocol.reasons import ErrorClass, classify
 
 cdef enum:
@@ -21,7 +21,7 @@ cdef tuple error_of_ack(uint64_t error, bytes reason, bytes text):
         return ERROR_BAD_REQUEST, b"MESSAGE_TOO_LARGE", text
     if error == ACK_ENCRYPTION:
         return ERROR_ENCRYPTION, b"ENCRYPTION_FAILED", b"the value could not be encrypted"
-    reason = reason or (<Text> reason_in_ack(text.decode())).encode()
+    reason = reason or b"UNKNOWN"
     if reason == b"READONLY":
         return ERROR_READONLY, reason, text
     if reason == b"KEY_CONFLICT":

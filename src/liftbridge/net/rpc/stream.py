@@ -16,7 +16,6 @@ import trio
 from liftbridge.native._wire import ConnectionFlowControl, data_frames
 from liftbridge.protocol import http2
 from liftbridge.protocol.http2 import Http2ErrorCode
-from liftbridge.protocol.names import PYTHON_CLIENT
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.containment import report_failure
 
@@ -29,9 +28,6 @@ from .message_stream import Http2MessageStream, StreamCarrier
 from .messages import EncodedGrpcMessages
 
 _OK = Status(StatusCode.OK)
-# Before 0.4.0, the Python client sent no version, and did not close calls that the server had ended. Unless
-# they are reset, such calls count towards a proxy's limit on concurrent calls.
-_EARLY_PYTHON_CLIENT = ("user-agent", PYTHON_CLIENT)
 # The window for the ignored rest of a request. It leaves room for later SETTINGS, which also move windows.
 _DISCARD_WINDOW = http2.MAX_WINDOW // 2
 
@@ -246,12 +242,9 @@ class Http2ServerStream(Http2MessageStream):
     def _end(self, last_frames: bytes) -> None:
         self.finished = True
         if not self.ended:
-            # HAProxy may discard trailers that are followed by RST_STREAM. So only old Python clients get a
-            # reset. Other clients close their side when they see the trailers, and their data is ignored
-            # until then.
-            if _EARLY_PYTHON_CLIENT in self.head.metadata:
-                last_frames += http2.rst_stream(self.id, Http2ErrorCode.NO_ERROR)
-            elif (increment := _DISCARD_WINDOW - self.receive_window) > 0:
+            # HAProxy may discard trailers that are followed by RST_STREAM, so there is no reset. Clients
+            # close their side when they see the trailers, and their data is ignored until then.
+            if (increment := _DISCARD_WINDOW - self.receive_window) > 0:
                 # HAProxy reads nothing more from its client, not even a reset or another call, until it has
                 # forwarded the data that came before.
                 self.receive_window += increment
