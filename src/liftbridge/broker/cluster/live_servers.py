@@ -1,7 +1,4 @@
-"""Asks the servers that are not down for a report, and says why the others have given none.
-
-Tests: tests/broker/cluster/test_live_servers.py.
-"""
+"""Asks the servers that are not down for a report, and says why the others have given none."""
 
 from __future__ import annotations
 
