@@ -127,7 +127,7 @@ def declaration(module: str, node: ast.stmt) -> str:
     first = min(each.lineno for each in [node, *getattr(node, "decorator_list", ())])
     source = source_of(module).splitlines()[first - 1 : last]
     lines = (re.sub(r"\s+# .*", "", line) for line in source if not INTERNAL_DECORATOR.match(line))
-    return textwrap.dedent("\n".join(lines)).strip().removesuffix(":")
+    return textwrap.dedent("\n".join(filter(None, lines))).strip().removesuffix(":")
 
 
 def markdown(docstring: str) -> Iterator[str]:

@@ -250,10 +250,10 @@ def file_path() -> ConfigValueParser[Path | None]:
     return ConfigValueParser("a path", parse, name="file")
 
 
-def stream_setting(setting: StreamSettingSpec, minimum: int = 0) -> ConfigValueParser[Any]:
+def stream_setting(setting: StreamSettingSpec) -> ConfigValueParser[Any]:
     kinds: dict[str, Callable[[], ConfigValueParser[Any]]] = {
         "size": size,
-        "number": lambda: integer(minimum, setting.maximum),
+        "number": lambda: integer(0, setting.maximum),
         "duration": lambda: duration(setting.shortest),
         "switch": boolean,
         "word": lambda: choice(*setting.words, any_case=True),
