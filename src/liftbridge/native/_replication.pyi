@@ -23,8 +23,7 @@ if TYPE_CHECKING:
     from liftbridge.broker.replication.fetcher import PartitionReplicator, ReplicaFetcher
     from liftbridge.broker.replication.fill_rate import CatchUpWindow
     from liftbridge.broker.replication.followers import BatchSender
-    from liftbridge.broker.replication.replica import FollowerListener as NatsIntake
-    from liftbridge.broker.replication.replica import ReplicatedLog as ReplicaLog
+    from liftbridge.broker.replication.replica import NatsIntake, ReplicaLog
     from liftbridge.core.replication.isr import IsrTracker
     from liftbridge.core.replication.lease import PartitionLeaderLease
     from liftbridge.core.replication.messages import LogView

@@ -109,7 +109,7 @@ async def test_each_message_reaches_one_of_two_leaders(tmp_path):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(publish, over)
             await old.connection.flush()
-            old.succession.hold(KEY, EndedLeadership("orders/0", sink, [sid], "g", epoch=1))
+            old.succession.hold_for_successor(KEY, EndedLeadership("orders/0", sink, [sid], "g", epoch=1))
             assert (await new.succession.join("old", KEY)).group == "g"
             successor, _ = await new.subscribe("orders", "g")
             left = numbers((await new.succession.take("old", KEY)).messages)
@@ -128,7 +128,7 @@ async def test_many_held_messages_are_sent_in_several_answers(tmp_path, monkeypa
         keys = [(uuid.UUID(int=number), 0) for number in range(4)]
         for number, key in enumerate(keys):
             sink, sid = await old.subscribe(f"s{number}", "g")
-            old.succession.hold(key, EndedLeadership(f"s{number}/0", sink, [sid], "g", epoch=1))
+            old.succession.hold_for_successor(key, EndedLeadership(f"s{number}/0", sink, [sid], "g", epoch=1))
             await new.connection.send(b"PUB s%d 2\r\n1%d\r\n" % (number, number))
         await new.connection.flush()
         found = {}
@@ -145,7 +145,7 @@ async def test_many_held_messages_are_sent_in_several_answers(tmp_path, monkeypa
 async def test_stop_waits_until_the_messages_are_taken(tmp_path):
     async with two(tmp_path) as (old, new), trio.open_nursery() as nursery:
         sink, sid = await old.subscribe("orders", "g")
-        old.succession.hold(KEY, EndedLeadership("orders/0", sink, [sid], "g", epoch=1))
+        old.succession.hold_for_successor(KEY, EndedLeadership("orders/0", sink, [sid], "g", epoch=1))
         nursery.start_soon(old.succession.wait_all_taken)
         await trio.testing.wait_all_tasks_blocked()
         assert nursery.child_tasks
@@ -161,7 +161,7 @@ async def test_unrequested_messages_are_dropped(tmp_path, caplog):
         await new.connection.send(b"PUB orders 1\r\n7\r\n")
         await new.connection.flush()
         await old.connection.flush()
-        old.succession.hold(KEY, EndedLeadership("orders/0", sink, [sid], "g", epoch=1))
+        old.succession.hold_for_successor(KEY, EndedLeadership("orders/0", sink, [sid], "g", epoch=1))
         await old.succession.taken([KEY])
         assert old.succession.dropped
         assert "has not asked for" in caplog.text
@@ -171,7 +171,7 @@ async def test_unrequested_messages_are_dropped(tmp_path, caplog):
 async def test_broker_that_leads_again_has_its_held_messages(tmp_path):
     async with two(tmp_path) as (old, new):
         sink, sid = await old.subscribe("orders", "g")
-        old.succession.hold(KEY, EndedLeadership("orders/0", sink, [sid], "g", epoch=1))
+        old.succession.hold_for_successor(KEY, EndedLeadership("orders/0", sink, [sid], "g", epoch=1))
         await new.connection.send(b"PUB orders 1\r\n7\r\n")
         await new.connection.flush()
         await old.succession.finish(KEY)

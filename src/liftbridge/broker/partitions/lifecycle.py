@@ -85,6 +85,8 @@ class ReplicaLifecycle:
         self._keyring = config.keyring
         self._old_keys_file = config.streams.encryption_old_keys_file
         self._held_messages = services.held_messages
+        self._ingest = services.ingest.connection
+        self._copies = services.paths.copies
         self._replicator = services.replicator
         self._repairer = services.repairer
         self._jobs = jobs
@@ -194,7 +196,9 @@ class ReplicaLifecycle:
         """Store what was published before this leadership (`takeover.py`), and become ready."""
         role.commit_stored()
         if partition.subscribes_to_nats:
-            await Takeover(partition, role, self._restorer).run()
+            await Takeover(
+                partition, role, self._restorer, self._held_messages, self._ingest, self._copies
+            ).run()
         elif not role.ended:
             leader_intake.lead_without_nats(partition.intake, role.committer)
         if partition.is_resumed and not role.ended:

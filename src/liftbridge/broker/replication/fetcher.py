@@ -21,7 +21,7 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.peers import LinkToLeader
-from liftbridge.broker.replication.replica import FollowerListener, ReplicatedLog, isolated, key_of
+from liftbridge.broker.replication.replica import NatsIntake, ReplicaLog, isolated, key_of
 from liftbridge.broker.replication.truncations import TruncationReporter
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.replication.follower import (
@@ -84,14 +84,14 @@ class ReplicaFetcher(ReplicaFetcherBase):
 
     link: LinkToLeader | None
     machine: FollowerStateMachine
-    partition: ReplicatedLog
+    partition: ReplicaLog
     _server: PartitionReplicator
 
     def __init__(
         self,
         server: PartitionReplicator,
-        partition: ReplicatedLog,
-        listener: FollowerListener,
+        partition: ReplicaLog,
+        listener: NatsIntake,
         machine: FollowerStateMachine,
         leader: str,
         broker_epoch: int,

@@ -21,7 +21,7 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.peers import LinkToFollower
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.fill_rate import CatchUpThrottle, CatchUpWindow
-from liftbridge.broker.replication.replica import ReplicatedLog, isolated, key_of
+from liftbridge.broker.replication.replica import ReplicaLog, isolated, key_of
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.health import judge_links
@@ -216,7 +216,7 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
         self._isr_to_check: dict[PartitionKey, None] = {}
         self._isr_changed = trio.Event()
 
-    def begin(self, partition: ReplicatedLog) -> PartitionFollowerTracker:
+    def begin(self, partition: ReplicaLog) -> PartitionFollowerTracker:
         """Start leading a partition. The new leader epoch must already be recorded in its log."""
         machine = LeaderStateMachine(
             self._controller.broker,
@@ -339,7 +339,7 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
             self._isr_to_check[followers.key] = None
         return judge_links(len(in_sync), unlinked, self._max_unlinked)
 
-    def unneeded(self, partition: ReplicatedLog) -> list[str]:
+    def unneeded(self, partition: ReplicaLog) -> list[str]:
         """Return the impaired brokers that stay out of a partition's ISR."""
         metadata = partition.metadata
         brokers = self._controller.state.registry
@@ -402,12 +402,10 @@ class PartitionFollowerTracker(PartitionFollowerTrackerBase):
 
     key: PartitionKey
     machine: LeaderStateMachine
-    partition: ReplicatedLog
+    partition: ReplicaLog
     _led: LedPartitionRegistry
 
-    def __init__(
-        self, led: LedPartitionRegistry, partition: ReplicatedLog, machine: LeaderStateMachine
-    ) -> None:
+    def __init__(self, led: LedPartitionRegistry, partition: ReplicaLog, machine: LeaderStateMachine) -> None:
         super().__init__(led, partition, partition.log.reader, key_of(partition), machine)
         self._repairing = False
         self.began_at = trio.current_time()

@@ -173,7 +173,7 @@ class HeldMessageBuffer:
 
     # -- on the old leader
 
-    def hold(self, key: PartitionKey, leadership: EndedLeadership) -> None:
+    def hold_for_successor(self, key: PartitionKey, leadership: EndedLeadership) -> None:
         """Keep the messages of an ended leadership until the partition's new leader asks for them."""
         assert key not in self._held, f"{leadership.name} still has held messages from an earlier transfer"
         expiry = trio.current_time() + self.timeouts.transfer_expiry

@@ -24,7 +24,7 @@ from liftbridge.broker.replication.range_transfer import (
     RangeRequestRefusedError,
     ask_range,
 )
-from liftbridge.broker.replication.replica import RepairableReplica
+from liftbridge.broker.replication.replica import PartitionReplica
 from liftbridge.broker.requests import RequestRouter
 from liftbridge.core.offset_ranges import OffsetRanges, joined, without
 from liftbridge.log import DamagedLogRange, ReceivedBatches, ReplicaBatchRange
@@ -46,7 +46,7 @@ class HoleFetcher:
         unanswered: the replicas that may have the missing offsets but did not supply them, with the reasons.
     """
 
-    def __init__(self, requests: RequestRouter, replica: RepairableReplica) -> None:
+    def __init__(self, requests: RequestRouter, replica: PartitionReplica) -> None:
         self._requests = requests
         self._replica = replica
         self._size = 0

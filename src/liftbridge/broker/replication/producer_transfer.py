@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 import trio
 
-from liftbridge.broker.replication.replica import RepairableReplica
+from liftbridge.broker.replication.replica import PartitionReplica
 from liftbridge.broker.requests import BYTES, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.log import LogClosedError
@@ -45,7 +45,7 @@ async def ask_producers(requests: RequestRouter, server: str, key: PartitionKey)
 
 
 async def answer_producers(
-    find: Callable[[PartitionKey], RepairableReplica | None], key: PartitionKey
+    find: Callable[[PartitionKey], PartitionReplica | None], key: PartitionKey
 ) -> bytes:
     """Answer `ask_producers`. `find` returns this server's replica of a partition."""
     replica = find(key)

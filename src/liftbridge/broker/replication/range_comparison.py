@@ -18,7 +18,7 @@ from functools import partial
 import trio
 
 from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError
-from liftbridge.broker.replication.replica import RepairableReplica, key_of
+from liftbridge.broker.replication.replica import PartitionReplica, key_of
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
@@ -71,9 +71,9 @@ class ReplicaRangeComparator:
     def __init__(
         self,
         requests: RequestRouter,
-        find: Callable[[PartitionKey], RepairableReplica | None],
+        find: Callable[[PartitionKey], PartitionReplica | None],
         spend: Spend,
-        damaged: Callable[[RepairableReplica, int], None],
+        damaged: Callable[[PartitionReplica, int], None],
     ) -> None:
         self._broker = requests.own
         self._find = find
@@ -82,7 +82,7 @@ class ReplicaRangeComparator:
         self._damaged = damaged
         requests.serve(COMPARE_RANGE, self._answer)
 
-    def _asked_replica(self, question: internal_pb2.CompareRange) -> RepairableReplica:
+    def _asked_replica(self, question: internal_pb2.CompareRange) -> PartitionReplica:
         """Return the local replica if it can be compared with the leader. Raises RangeRequestRefusedError."""
         broker = self._broker
         replica = self._find(decode_key(question.partition))
@@ -145,7 +145,7 @@ class ReplicaRangeComparator:
         return b"".join(parts), place
 
     async def compare(
-        self, replica: RepairableReplica, first: int, next_offset: int
+        self, replica: PartitionReplica, first: int, next_offset: int
     ) -> list[ReplicaDifference]:
         """Compare a range with all in-sync replicas. Returns the differences.
 
@@ -170,7 +170,7 @@ class ReplicaRangeComparator:
 
     async def _compare_with(
         self,
-        replica: RepairableReplica,
+        replica: PartitionReplica,
         first: int,
         next_offset: int,
         digests: bytes,

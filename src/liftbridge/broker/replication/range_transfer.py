@@ -15,7 +15,7 @@ from typing import Generic, TypeVar
 
 import trio
 
-from liftbridge.broker.replication.replica import RangeSource, RepairableReplica, key_of
+from liftbridge.broker.replication.replica import PartitionReplica, RangeSource, key_of
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
@@ -134,7 +134,7 @@ def _encode(pieces: list[RepairDataChunk], skip: int, max_bytes: int) -> interna
 async def ask_range(
     requests: RequestRouter,
     broker: str,
-    replica: RepairableReplica,
+    replica: PartitionReplica,
     first: int,
     next_offset: int,
     max_bytes: int = RESPONSE_BYTES,

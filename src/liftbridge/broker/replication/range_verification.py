@@ -11,7 +11,7 @@ import trio
 
 from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, suppliable_end_for
 from liftbridge.broker.replication.repairer import DamagedLogRepairer
-from liftbridge.broker.replication.replica import RepairableReplica
+from liftbridge.broker.replication.replica import PartitionReplica
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.offset_ranges import joined, overlap
 from liftbridge.core.replication.verdict import ReadReport
@@ -40,7 +40,7 @@ async def ask_to_verify(
 
 
 async def verify(
-    replica: RepairableReplica | None, question: internal_pb2.VerifyRange, repairer: DamagedLogRepairer
+    replica: PartitionReplica | None, question: internal_pb2.VerifyRange, repairer: DamagedLogRepairer
 ) -> internal_pb2.VerifiedRange:
     """Handle a `VERIFY_RANGE` request for a local replica."""
     if replica is None or not replica.matches_leader:

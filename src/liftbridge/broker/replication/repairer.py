@@ -30,7 +30,7 @@ import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.replication.hole_fetcher import HoleFetcher
-from liftbridge.broker.replication.replica import KEPT_ASIDE, RepairableReplica
+from liftbridge.broker.replication.replica import KEPT_ASIDE, PartitionReplica
 from liftbridge.broker.requests import RequestRouter
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.stream_operations import GiveUpOffsetsOperation
@@ -86,7 +86,7 @@ class _PartitionRepairState:
         scope: the cancel scope of the running repair task.
     """
 
-    partition: RepairableReplica
+    partition: PartitionReplica
     findings: dict[int, _SegmentDamage] = field(default_factory=dict)
     departing: set[str] = field(default_factory=set)
     logged: set[tuple[str, int, int]] = field(default_factory=set)
@@ -147,8 +147,8 @@ class DamagedLogRepairer:
         self._broker = requests.own
         self.requests = requests
         self._controller = controller
-        self._cases: dict[RepairableReplica, _PartitionRepairState] = {}
-        self._busy: dict[RepairableReplica, trio.Event] = {}  # set when the running thread has ended
+        self._cases: dict[PartitionReplica, _PartitionRepairState] = {}
+        self._busy: dict[PartitionReplica, trio.Event] = {}  # set when the running thread has ended
         self._nursery: trio.Nursery | None = None
         self._limit = trio.Semaphore(MAX_CONCURRENT_REPAIRS)
 
@@ -160,10 +160,10 @@ class DamagedLogRepairer:
         )
 
     @property
-    def damaged_replicas(self) -> Collection[RepairableReplica]:
+    def damaged_replicas(self) -> Collection[PartitionReplica]:
         return self._cases.keys()
 
-    def missing_offsets(self, partition: RepairableReplica) -> int:
+    def missing_offsets(self, partition: PartitionReplica) -> int:
         """Return how many offsets a replica lacks that another one may have."""
         case = self._cases.get(partition)
         findings = () if case is None else case.findings.values()
@@ -171,7 +171,7 @@ class DamagedLogRepairer:
 
     # -- reports -----------------------------------------------------------------------------------------
 
-    def on_opened(self, partition: RepairableReplica, damage: Sequence[DamagedLogRange]) -> None:
+    def on_opened(self, partition: PartitionReplica, damage: Sequence[DamagedLogRange]) -> None:
         """Report the damage that was found while opening a log."""
         if damage:
             case = self._case(partition)
@@ -182,7 +182,7 @@ class DamagedLogRepairer:
             self._describe(case)
             self._begin(case)
 
-    def report(self, partition: RepairableReplica, offset: int, finder: str) -> None:
+    def report(self, partition: PartitionReplica, offset: int, finder: str) -> None:
         """Report that the log is damaged at an offset. `finder` is one of `FINDERS`."""
         case = self._case(partition)
         if case.at(offset) is None:
@@ -193,7 +193,7 @@ class DamagedLogRepairer:
             case.reported.set()
         self._begin(case)
 
-    def add_source(self, partition: RepairableReplica, broker: str) -> None:
+    def add_source(self, partition: PartitionReplica, broker: str) -> None:
         """Add the former replica on `broker` as a source for repairing the damage that was just reported."""
         case = self._cases[partition]
         if broker not in case.departing:
@@ -202,7 +202,7 @@ class DamagedLogRepairer:
                 finding.lost = False
             self.retry(partition)
 
-    async def repaired(self, partition: RepairableReplica, offset: int, finder: str) -> bool:
+    async def repaired(self, partition: PartitionReplica, offset: int, finder: str) -> bool:
         """Report damage and wait for its repair. Returns whether it was repaired in time."""
         self.report(partition, offset, finder)
         case = self._cases[partition]
@@ -218,14 +218,14 @@ class DamagedLogRepairer:
             return case.at(offset) is None
         return False
 
-    def retry(self, partition: RepairableReplica | None = None) -> None:
+    def retry(self, partition: PartitionReplica | None = None) -> None:
         """End the backoff of one partition or of all, because the metadata has changed."""
         for replica in self._cases if partition is None else [partition]:
             if (case := self._cases.get(replica)) is not None:
                 case.changed_cluster = True
                 case.reported.set()
 
-    def _case(self, partition: RepairableReplica) -> _PartitionRepairState:
+    def _case(self, partition: PartitionReplica) -> _PartitionRepairState:
         if partition not in self._cases:
             self._cases[partition] = _PartitionRepairState(partition)
         return self._cases[partition]
@@ -235,7 +235,7 @@ class DamagedLogRepairer:
             case.scope = trio.CancelScope()
             self._nursery.start_soon(run_contained, "repair", partial(self._work, case), case.partition)
 
-    def discard(self, partition: RepairableReplica) -> None:
+    def discard(self, partition: PartitionReplica) -> None:
         """Stop repairing a partition, because its log is about to be closed."""
         case = self._cases.pop(partition, None)
         if case is not None:
@@ -243,7 +243,7 @@ class DamagedLogRepairer:
             if case.scope is not None:
                 case.scope.cancel()
 
-    async def wait_idle(self, partition: RepairableReplica) -> None:
+    async def wait_idle(self, partition: PartitionReplica) -> None:
         """Wait until no repair thread is using the partition's log."""
         busy = self._busy.get(partition)
         if busy is not None:
@@ -307,7 +307,7 @@ class DamagedLogRepairer:
             case.changed = trio.Event()
         return settled
 
-    def _handle_failure(self, partition: RepairableReplica, error: Exception) -> None:
+    def _handle_failure(self, partition: PartitionReplica, error: Exception) -> None:
         if partition.log.failed is not None:
             partition.replica_log.fail(f"the log failed: {error}")
         else:
@@ -390,7 +390,7 @@ class DamagedLogRepairer:
         return left
 
     async def _give_up(
-        self, partition: RepairableReplica, holes: OffsetRanges, fetched: HoleFetcher
+        self, partition: PartitionReplica, holes: OffsetRanges, fetched: HoleFetcher
     ) -> OffsetRanges:
         """Ask the cluster to give up the holes whose loss an operator has accepted. Returns those offsets."""
         state = self._controller.state
@@ -413,7 +413,7 @@ class DamagedLogRepairer:
                 return ()
         return accepted
 
-    async def _in_thread(self, partition: RepairableReplica, work: Callable[[], _Result]) -> _Result:
+    async def _in_thread(self, partition: PartitionReplica, work: Callable[[], _Result]) -> _Result:
         self._busy[partition] = trio.Event()
         try:
             return await trio.to_thread.run_sync(work)
@@ -432,7 +432,7 @@ class DamagedLogRepairer:
 
     def _log_repaired(
         self,
-        partition: RepairableReplica,
+        partition: PartitionReplica,
         damage: Sequence[DamagedLogRange],
         left: Sequence[DamagedLogRange],
         fetched: HoleFetcher,

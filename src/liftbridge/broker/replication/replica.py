@@ -1,4 +1,8 @@
-"""The interfaces through which replication and repair use the local replicas of partitions."""
+"""The interfaces through which replication and repair use the local replicas of partitions.
+
+The classes behind them are in a higher layer, `broker/partitions/replica`. A Protocol that stands for only
+one of those classes has the same name.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from liftbridge.protocol.conditions import StatusCondition
 KEPT_ASIDE = f"%s: %s are kept for up to {KEPT_DAYS} days in %s, which `liftbridge log restore` can read"
 
 
-class ReplicaRoleCallbacks(Protocol):
+class ReplicaRole(Protocol):
     """The callbacks of a replica's leader or follower role (`broker/partitions/replica/role.py`)."""
 
     @property
@@ -37,7 +41,7 @@ class ReplicaRoleCallbacks(Protocol):
         """Start a task that is cancelled with the role."""
 
 
-class FollowerListener(Protocol):
+class NatsIntake(Protocol):
     """Callbacks for a follower's progress. They run only if `standby` is set (`replica/nats_intake.py`)."""
 
     @property
@@ -50,7 +54,7 @@ class FollowerListener(Protocol):
         """Called when the high watermark may have advanced."""
 
 
-class ReplicatedLog(Protocol):
+class ReplicaLog(Protocol):
     """The log of a replica, as replication uses it (`broker/partitions/replica/replica_log.py`)."""
 
     stream: StreamRecord
@@ -66,7 +70,7 @@ class ReplicatedLog(Protocol):
     def log(self) -> Log: ...
 
     @property
-    def role(self) -> ReplicaRoleCallbacks: ...
+    def role(self) -> ReplicaRole: ...
 
     @property
     def acks_need_sync(self) -> bool:
@@ -98,7 +102,7 @@ class ReplicatedLog(Protocol):
         """Take the partition offline, because its log is unusable."""
 
 
-class RepairableReplica(Protocol):
+class PartitionReplica(Protocol):
     """A replica, as repairs use it (`broker/partitions/replica/partition.py`)."""
 
     stream: StreamRecord
@@ -110,7 +114,7 @@ class RepairableReplica(Protocol):
     def log(self) -> Log: ...
 
     @property
-    def replica_log(self) -> ReplicatedLog: ...
+    def replica_log(self) -> ReplicaLog: ...
 
     @property
     def readable(self) -> bool:
@@ -153,7 +157,7 @@ class RangeSource(Protocol):
     def matches_leader(self) -> bool: ...
 
 
-def key_of(partition: ReplicatedLog | RepairableReplica) -> PartitionKey:
+def key_of(partition: ReplicaLog | PartitionReplica) -> PartitionKey:
     return partition.stream.stream_id, partition.metadata.id
 
 
@@ -162,7 +166,7 @@ class isolated:  # noqa: N801 (used like a function; a generator takes four time
 
     __slots__ = ("_partition", "_task")
 
-    def __init__(self, partition: ReplicatedLog, task: str = "replication") -> None:
+    def __init__(self, partition: ReplicaLog, task: str = "replication") -> None:
         self._partition = partition
         self._task = task
 

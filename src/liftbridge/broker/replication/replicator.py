@@ -32,7 +32,7 @@ from liftbridge.broker.peers import LinkToLeader, PeerLinkManager
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.replication.followers import LedPartitionRegistry, PartitionFollowerTracker
 from liftbridge.broker.replication.handover import Handover
-from liftbridge.broker.replication.replica import FollowerListener, ReplicatedLog, isolated, key_of
+from liftbridge.broker.replication.replica import NatsIntake, ReplicaLog, isolated, key_of
 from liftbridge.broker.replication.truncations import TruncationReporter
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
@@ -129,7 +129,7 @@ class PartitionReplicator:
 
     # -- leading and following
 
-    def lead(self, partition: ReplicatedLog) -> PartitionFollowerTracker:
+    def lead(self, partition: ReplicaLog) -> PartitionFollowerTracker:
         """Start leading a partition. The new leader epoch must already be recorded in its log."""
         followers = self._led.begin(partition)
         if self._is_departing:
@@ -154,7 +154,7 @@ class PartitionReplicator:
         self._is_departing = False
         self.departure.end()
 
-    def follow(self, partition: ReplicatedLog, listener: FollowerListener) -> ReplicaFetcher:
+    def follow(self, partition: ReplicaLog, listener: NatsIntake) -> ReplicaFetcher:
         """Start to follow the current leader of a partition."""
         metadata = partition.metadata
         epoch = self.broker_epoch
@@ -259,14 +259,14 @@ class PartitionReplicator:
         """Whether an unusable local log may be replaced with a copy of the leader's."""
         return may_replace(metadata, self._controller.state.brokers, self.broker)
 
-    def withdraw(self, partition: ReplicatedLog, *, lost: bool) -> None:
+    def withdraw(self, partition: ReplicaLog, *, lost: bool) -> None:
         """Ask the controller to take this unusable replica out of service, so that another one leads."""
         if len(partition.metadata.replicas) > 1 and self.broker_epoch:
             key = key_of(partition)
             withdrawal = self._withdrawals[key] = _Withdrawal(self._withdrawals.get(key))
             self.spawn(partial(self._withdraw, partition, lost, withdrawal))
 
-    async def _withdraw(self, partition: ReplicatedLog, lost: bool, withdrawal: _Withdrawal) -> None:
+    async def _withdraw(self, partition: ReplicaLog, lost: bool, withdrawal: _Withdrawal) -> None:
         key = key_of(partition)
         operation = WithdrawReplicasOperation(self.broker, self.broker_epoch, (key,), lost)
         try:

@@ -17,7 +17,7 @@ from liftbridge.broker.replication.producer_transfer import SAVED_PRODUCERS, ans
 from liftbridge.broker.replication.range_comparison import ReplicaRangeComparator, Spend
 from liftbridge.broker.replication.range_transfer import READ_RANGE, LogRepairRequestHandler
 from liftbridge.broker.replication.repairer import FINDERS, DamagedLogRepairer
-from liftbridge.broker.replication.replica import RepairableReplica
+from liftbridge.broker.replication.replica import PartitionReplica
 from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.broker.replication.stalled_leaders import StalledLeaderDetector
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
@@ -90,7 +90,7 @@ class ReplicationService(BaseServerService):
         }
 
     def use(
-        self, find: Callable[[PartitionKey], RepairableReplica | None], spend: Spend
+        self, find: Callable[[PartitionKey], PartitionReplica | None], spend: Spend
     ) -> ReplicaRangeComparator:
         """Start serving other servers' requests to read and compare ranges. Returns the comparator.
 

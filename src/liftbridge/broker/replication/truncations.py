@@ -24,7 +24,7 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.broker.replication.replica import KEPT_ASIDE, ReplicatedLog
+from liftbridge.broker.replication.replica import KEPT_ASIDE, ReplicaLog
 from liftbridge.broker.services import ServerProblem
 from liftbridge.core.replication.follower import ResetLogAction, TruncateLogAction
 from liftbridge.core.replication.verdict import TruncationLoss, is_abandoned
@@ -79,7 +79,7 @@ class TruncationReporter:
         self._recent: deque[_LostMessages] = deque()
 
     async def truncate(
-        self, partition: ReplicatedLog, leader: str, action: TruncateLogAction | ResetLogAction
+        self, partition: ReplicaLog, leader: str, action: TruncateLogAction | ResetLogAction
     ) -> None:
         """Set aside and remove what `leader` lacks. Shield the call. Raises OSError and LogError."""
         log = partition.log

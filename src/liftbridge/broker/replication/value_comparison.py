@@ -19,7 +19,7 @@ from itertools import zip_longest
 
 import trio
 
-from liftbridge.broker.replication.replica import RepairableReplica, key_of
+from liftbridge.broker.replication.replica import PartitionReplica, key_of
 from liftbridge.broker.requests import PeerRequest, RequestRouter, answered
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_key, encode_key
@@ -39,14 +39,14 @@ class CurrentValueComparator:
     """Compares the partitions that this server leads, and answers other leaders."""
 
     def __init__(
-        self, requests: RequestRouter, find: Callable[[PartitionKey], RepairableReplica | None]
+        self, requests: RequestRouter, find: Callable[[PartitionKey], PartitionReplica | None]
     ) -> None:
         self._requests = requests
         self._find = find
         self._scans = trio.CapacityLimiter(1)
         requests.serve(CURRENT_VALUES, self._answer)
 
-    async def compare(self, replica: RepairableReplica, spend: Callable[[int], None]) -> str | None:
+    async def compare(self, replica: PartitionReplica, spend: Callable[[int], None]) -> str | None:
         """Return a difference between the in-sync replicas, "" if there is none, or None if that is unknown.
 
         `spend` is called in a worker thread with the size of each scan, and may block.
@@ -95,7 +95,7 @@ class CurrentValueComparator:
         return CurrentValuesAnswer()
 
 
-def _is_comparable(replica: RepairableReplica, question: CurrentValuesQuestion) -> bool:
+def _is_comparable(replica: PartitionReplica, question: CurrentValuesQuestion) -> bool:
     if not replica.readable:
         return False
     log = replica.log

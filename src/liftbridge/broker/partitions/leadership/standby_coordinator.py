@@ -178,7 +178,7 @@ class StandbyCoordinator:
                 _update(intake)
                 if listener.may_listen(intake):
                     subjects.update(stream.partition_subjects(intake.replica.metadata.id))
-                if intake.standby is None and intake.coverage.open is None:
+                if intake.standby is None and intake.gaps.open is None:
                     self.intakes.watched.pop(intake, None)
         self._anchors.set_subjects(subjects)
         for stream_id in announced:
@@ -409,7 +409,7 @@ def _update(intake: NatsIntake) -> None:
         intake.end_gap_if_covered(role.write_problem)
     is_storing = intake.state is IntakeState.STORING
     if intake.gets_no_ack and (is_storing or not intake.has_listeners):  # otherwise a listener may fill it
-        intake.coverage.show()
+        intake.gaps.show()
     is_needed = intake.gets_no_ack and intake.may_need_listeners
     if is_storing and standby is not None and not (is_needed or standby.buffer.size):
         intake.deactivate()

@@ -131,18 +131,18 @@ class StandbyRecovery:
             # nothing when that listener fails.
             is_complete = standby.state.is_complete or (was_complete and not standby.has_overflowed)
             if not is_complete:
-                if intake.coverage.open is not None and self._may_be_deposed():
+                if intake.gaps.open is not None and self._may_be_deposed():
                     return  # a successor may have stored everything, so there may be no gap
                 self._report_gap()
             standby.forget_overflow()
             with trio.move_on_after(MAX_TIMEOUTS * self._timeout):
-                await intake.coverage.wait_skips_committed()
+                await intake.gaps.wait_skips_committed()
             self._check()
             await self._store_own()
         except (_InterruptedError, NatsUnavailableError):
             return
         if is_complete:
-            intake.coverage.discard()
+            intake.gaps.discard()
         if standby.has_overflowed:
             intake.begin_gap(standby.held_since, NO_MEMORY)
         leader_intake.recovered(intake)
@@ -164,14 +164,14 @@ class StandbyRecovery:
     def _report_gap(self) -> None:
         intake = self._intake
         standby = self._standby
-        if standby.has_overflowed and intake.coverage.open is None:
+        if standby.has_overflowed and intake.gaps.open is None:
             intake.begin_gap(standby.held_since, "its leader had to hold them back")
-        if intake.coverage.open is not None:
+        if intake.gaps.open is not None:
             # The standby is not aligned, so an unmatched record may belong to a message that it never
             # received. Such a record would wrongly cancel an identical later message.
             self._buffer.forget_records(self._buffer.position)
             standby.alignment_generation += 1
-            intake.end_gap(NO_MEMORY if self._buffer.evicted else intake.coverage.why_unheard())
+            intake.end_gap(NO_MEMORY if self._buffer.evicted else intake.gaps.why_unheard())
 
     async def _fetch_from_any(self) -> None:
         brokers = sorted(set(self._replica.metadata.replicas) - {self._requests.own})

@@ -18,18 +18,20 @@ from contextlib import suppress
 import trio
 
 from liftbridge.broker.partitions.leadership.standby_recovery import StandbyRestorer
+from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
 from liftbridge.broker.partitions.nats.shared_subscriptions import SHARED_GROUP
 from liftbridge.broker.partitions.replica import leader_intake
 from liftbridge.broker.partitions.replica.gap_tracker import DEAD_MEMBER_NS
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replica.standby import ends_with_no_ack
+from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.epochs import epoch_before
 from liftbridge.core.metadata.nats_gaps import decode_gap
 from liftbridge.core.replication.nats_intake import IntakeEvent, Listening, Predecessor, plan_takeover
 from liftbridge.core.replication.standby import USUAL_SKEW
-from liftbridge.net.nats.connection import NatsUnavailableError
+from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.proto.internal_pb2 import PartitionLeft
 
 # If a leadership begins within this many ns after the partition was resumed, the resume is taken to be its
@@ -40,13 +42,23 @@ RESUME_NS = 2 * 10**9
 class Takeover:
     """The start of one leadership of a partition that subscribes to NATS."""
 
-    def __init__(self, partition: PartitionReplica, role: LeaderRole, restorer: StandbyRestorer) -> None:
+    def __init__(
+        self,
+        partition: PartitionReplica,
+        role: LeaderRole,
+        restorer: StandbyRestorer,
+        held_messages: HeldMessageBuffer,
+        connection: NatsConnection,
+        copies: NatsRepublishQueue,
+    ) -> None:
         self._role = role
         self._restorer = restorer
+        self._nats_paths = restorer.nats_paths
         self._intake = partition.intake
         self._replica = partition.replica_log
-        self._held_messages = self._replica.services.held_messages
-        self._connection = self._replica.services.ingest.connection
+        self._held_messages = held_messages
+        self._connection = connection
+        self._copies = copies
         self._key = key_of(partition)
         self._was_readonly = partition.metadata.readonly
         self._previous = partition.predecessor
@@ -66,7 +78,7 @@ class Takeover:
         if role.ended:
             return
         if predecessor is Predecessor.GONE:  # it may be hung, and hold messages that are being resent
-            self._replica.services.paths.copies.expect_late_copies()
+            self._copies.expect_late_copies()
         plan = plan_takeover(predecessor, self._listening())
         group = group if plan.joins else ""
         held = self._held_messages.take_own(self._key, group, newest_epoch)
@@ -79,7 +91,7 @@ class Takeover:
             if plan.takes and plan.start is IntakeEvent.START_MERGE:
                 # NATS needs time to learn of new subscriptions. A complete standby has had them for longer.
                 await trio.sleep(0 if self._is_complete else USUAL_SKEW)
-                await self._restorer.nats_paths.drain_at(self._previous)
+                await self._nats_paths.drain_at(self._previous)
             if plan.takes and not role.ended:
                 with trio.CancelScope(shield=True):  # cancelling would lose the predecessor's messages
                     left = await self._held_messages.take(self._previous, self._key)
@@ -127,7 +139,7 @@ class Takeover:
         if self._intake.complete_standby is None:
             return
         if self._previous:
-            await self._restorer.nats_paths.drain.ask()
+            await self._nats_paths.drain.ask()
         with suppress(NatsUnavailableError):
             await self._connection.flush()
             return
@@ -151,7 +163,7 @@ class Takeover:
         # that it holds, and only a listener can supply them.
         if not intake.is_listening_enabled or (intake.has_listeners and offer.next_offset > log.next_offset):
             return Predecessor.GONE, ""
-        await self._restorer.nats_paths.drain.ask()
+        await self._nats_paths.drain.ask()
         return Predecessor.SEPARATE, ""
 
     def _begin_gap(self, since: int, predecessor: Predecessor) -> None:
@@ -174,7 +186,7 @@ class Takeover:
         if self._role.ended:
             return
         if left is not None and (unreported := decode_gap(left.unreported_gap)) is not None:
-            intake.coverage.add_unreported(unreported)
+            intake.gaps.add_unreported(unreported)
             if intake.gets_no_ack:
                 intake.activate()
         reason = self._held_messages.loss_reason(self._previous, left, is_joined=is_joined)
@@ -183,4 +195,4 @@ class Takeover:
         if reason:
             intake.begin_gap(since, reason)
         if left is not None and left.messages and self._replica.metadata.readonly and not self._was_readonly:
-            intake.coverage.begin(since, "its leadership was being transferred")
+            intake.gaps.begin(since, "its leadership was being transferred")

@@ -61,7 +61,7 @@ def close(intake: NatsIntake) -> None:
     if intake.state is IntakeState.STARTING:
         intake.transition(IntakeEvent.STARTED)
     leader_intake.resume(intake)
-    if intake.coverage.open is None or not intake.has_listeners:  # otherwise a listener has more messages
+    if intake.gaps.open is None or not intake.has_listeners:  # otherwise a listener has more messages
         leader_intake.store_held_now(intake)
     intake.leave_gap()
     intake.unsubscribe()

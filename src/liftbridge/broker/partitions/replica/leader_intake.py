@@ -35,7 +35,7 @@ async def start(intake: NatsIntake, committer: BatchCommitter, event: IntakeEven
     intake.is_first = False
     intake.assume_recent_no_ack(intake.replica.log.next_offset)
     intake.transition(event)
-    intake.coverage.show_recorded()
+    intake.gaps.show_recorded()
     if intake.gets_no_ack:
         intake.activate()
     await subscriptions.begin(intake.report_subscription_errors)
@@ -104,9 +104,9 @@ def store_held_now(intake: NatsIntake) -> None:
     if standby is None or intake.state not in HOLDING:
         return
     if intake.state is not IntakeState.RECOVERING or standby.has_overflowed:
-        intake.coverage.begin(standby.held_since, "its leader could not store what it held")
+        intake.gaps.begin(standby.held_since, "its leader could not store what it held")
     elif standby.state.is_complete:
-        intake.coverage.discard()
+        intake.gaps.discard()
     if intake.state is IntakeState.RECOVERING:
         standby.prepare_replay()
         intake.director.store_recovered(standby.buffer.take(standby.buffer.position, standby.buffer.size + 1))
@@ -152,7 +152,7 @@ def detach(intake: NatsIntake) -> EndedLeadership:
         epoch=replica.log.last_epoch,
         next_offset=replica.log.next_offset,
         refused=intake.director.refused_before_queueing,
-        unreported=intake.coverage.unreported,
+        unreported=intake.gaps.unreported,
     )
     intake.unsubscribe()
     return leadership

@@ -58,9 +58,7 @@ def _report_discarded(intake: NatsIntake) -> None:
     standby = intake.complete_standby
     period = None if standby is None else standby.buffer.forget_messages(standby.buffer.position)
     if period is not None and period[0] < intake.replica.services.clock() - GAP_MARGIN:
-        intake.coverage.report(
-            *period, "the partition was paused or made readonly while no leader stored them"
-        )
+        intake.gaps.report(*period, "the partition was paused or made readonly while no leader stored them")
 
 
 def prepare_removal(intake: NatsIntake) -> None:

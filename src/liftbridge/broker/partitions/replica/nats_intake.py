@@ -75,8 +75,8 @@ class NatsIntake:
         "_last_no_ack",
         "_memory",
         "_watch",
-        "coverage",
         "director",
+        "gaps",
         "is_first",
         "is_storing",
         "listening_rules",
@@ -101,7 +101,7 @@ class NatsIntake:
         self.replica = replica
         self.state = IntakeState.IDLE
         self.is_storing = False  # caches `state is STORING`, which each batch checks
-        self.coverage = GapTracker(replica, gaps)
+        self.gaps = GapTracker(replica, gaps)
         self.standby: Standby | None = None
         self.is_first = is_first
         self.recovery_generation = 0
@@ -268,7 +268,7 @@ class NatsIntake:
         if is_recent:
             self.assume_recent_no_ack(self.replica.written_offset + 1)
         if self.state in LEADING:
-            self.coverage.report_unreported(skips=self.has_listeners and self.state is IntakeState.STORING)
+            self.gaps.report_unreported(skips=self.has_listeners and self.state is IntakeState.STORING)
         return standby
 
     def assume_recent_no_ack(self, log_end: int) -> None:
@@ -297,26 +297,26 @@ class NatsIntake:
     def begin_gap(self, since_ns: int, reason: str, *, lasts_ns: int = 0) -> None:
         """Open a gap, or extend the open one, unless the partition refuses all messages anyway."""
         if not self.replica.metadata.readonly:
-            self.coverage.begin(since_ns, reason, lasts_ns=lasts_ns)
+            self.gaps.begin(since_ns, reason, lasts_ns=lasts_ns)
             self.watch()
 
     def end_gap(self, cause: str = "") -> None:
         """Record the open gap, and tell the listeners that this leader skips the missed messages."""
-        self.coverage.end(is_reported=self.gets_no_ack, skips=self.has_listeners, cause=cause)
+        self.gaps.end(is_reported=self.gets_no_ack, skips=self.has_listeners, cause=cause)
 
     def end_gap_if_covered(self, write_problem: str) -> None:
         """End the open gap if this leader is receiving and storing all messages again."""
-        if self.coverage.open is None or self.state not in (IntakeState.STORING, IntakeState.TRANSFERRING):
+        if self.gaps.open is None or self.state not in (IntakeState.STORING, IntakeState.TRANSFERRING):
             return
         if self.subscription_error:
-            self.coverage.record_ahead(is_reported=self.gets_no_ack)
+            self.gaps.record_ahead(is_reported=self.gets_no_ack)
         elif self.replica.services.ingest.connection.is_intact and not write_problem:
-            self.end_gap("" if self.has_listeners else self.coverage.why_unheard())
+            self.end_gap("" if self.has_listeners else self.gaps.why_unheard())
 
     def leave_gap(self) -> None:
         """End the open gap of a former leader. With listeners, the next leader detects it instead."""
         if self.has_listeners:
-            self.coverage.discard()
+            self.gaps.discard()
         self.end_gap()
 
     def stored_until(self) -> int:
@@ -340,7 +340,7 @@ class NatsIntake:
 
     def committed(self) -> None:
         if self.standby is not None and (missed := self.standby.commit()) is not None:
-            self.coverage.report(*missed, _ONLY_FOLLOWER)
+            self.gaps.report(*missed, _ONLY_FOLLOWER)
 
     # -- refusing ----------------------------------------------------------------------------------------
 

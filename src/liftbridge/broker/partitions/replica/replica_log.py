@@ -162,12 +162,6 @@ class ReplicaLog(ReplicaLogBase):
         "take_offline",
     )
 
-    stream: StreamRecord
-    metadata: PartitionRecord
-    settings: PartitionSettings
-    role: ReplicaRole
-    waiters: CommitWaiters
-
     def __init__(
         self,
         take_offline: Callable[[PartitionHealthProblem], None],

@@ -128,7 +128,7 @@ def mark_deleted(partition: PartitionReplica) -> None:
     partition.stop()
     if partition.leader_role is not None:
         partition.leader_role.stop("the stream was deleted", Reason.UNKNOWN)
-    partition.intake.coverage.discard()
+    partition.intake.gaps.discard()
     partition.transition(ReplicaEvent.DELETED, ReplicaRole())
 
 
@@ -197,7 +197,7 @@ def _stop_leading(partition: PartitionReplica, leader_role: LeaderRole) -> None:
         and _passes_on_messages(partition, own, metadata)
     ):
         leader_role.stop_for_successor(NOT_LEADER)
-        services.held_messages.hold(key_of(partition), leader_intake.detach(partition.intake))
+        services.held_messages.hold_for_successor(key_of(partition), leader_intake.detach(partition.intake))
     else:
         leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
 
