@@ -14,7 +14,7 @@ from deploy_tools import DEPLOY
 from harness import Server
 from waiting import until
 
-from liftbridge.broker.config import load
+from liftbridge.broker.config import ConfigError, load
 
 CONTAINER = DEPLOY / "container"
 DOCKERFILE = (CONTAINER / "Dockerfile").read_text()
@@ -90,13 +90,12 @@ def test_the_file_overrides_the_image_and_a_variable_overrides_the_file(load_in_
     assert (str(config.data_dir), config.http.listen.port, config.warnings) == ("/other", 2, ())
 
 
-def test_data_in_the_directory_of_the_image_is_used_until_it_is_moved(load_in_image, tmp_path):
+def test_data_in_the_directory_of_the_image_stops_the_server_until_it_is_moved(load_in_image, tmp_path):
     image, volume = tmp_path / "image", tmp_path / "volume"
     (image / "metadata").mkdir(parents=True)
     (volume / "lost+found").mkdir(parents=True)
-    config = load_in_image(f"data.dir: {volume}")
-    assert config.data_dir == image
-    assert f"move the contents of {image} to {volume}" in config.warnings[0]
+    with pytest.raises(ConfigError, match=f"set LIFTBRIDGE_DATA_DIR={image}; otherwise move"):
+        load_in_image(f"data.dir: {volume}")
     (image / "metadata").rename(volume / "metadata")
     config = load_in_image(f"data.dir: {volume}")
     assert (config.data_dir, config.warnings) == (volume, ())

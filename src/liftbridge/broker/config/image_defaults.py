@@ -4,9 +4,8 @@ An image can pass settings only in environment variables, and those override the
 therefore uses separate variables: `LIFTBRIDGE_DEFAULT_DATA_DIR`, `LIFTBRIDGE_DEFAULT_HOST` and
 `LIFTBRIDGE_DEFAULT_HTTP_LISTEN`.
 
-Invariant: data in the image's directory is never abandoned without a warning. Images before 0.4.0 ignored
-`data.dir` in the configuration file. So if the configured directory is empty and the image's default
-directory has data, the server keeps using the default directory.
+Invariant: data in the image's directory is never abandoned silently. Images before 0.4.0 ignored `data.dir`
+in the configuration file, so a server refuses to start if that file names an empty directory instead.
 
 Tests: tests/system/deploy/test_deploy_container.py.
 """
@@ -17,7 +16,7 @@ import os
 from collections.abc import Mapping
 
 from liftbridge.broker.config import sources
-from liftbridge.broker.config.values import RawConfigValue
+from liftbridge.broker.config.values import ConfigError, RawConfigValue
 
 DATA_DIR = "data.dir"
 KEYS = (DATA_DIR, "host", "http.listen")
@@ -43,18 +42,14 @@ def apply_image_defaults(
     chosen = settings[DATA_DIR]
     if not _has_data(default) or (_has_data(chosen) and _same_directory(default, chosen)):
         return []
-    if chosen == from_file.get(DATA_DIR) and not _has_data(chosen):
-        settings[DATA_DIR] = default
-        return [
-            f"data.dir: {chosen.value} ({chosen.origin}) is not used yet, because the data of this server is "
-            f"in {default.value}, the default directory of the image. Stop the server and move the contents "
-            f"of {default.value} to {chosen.value} before you remove this container or its volumes"
-        ]
-    return [
+    unused = (
         f"{default.value}, the default directory of the image, contains data that is not used, because "
         f"data.dir is {chosen.value} ({chosen.origin}). To use that data, set LIFTBRIDGE_DATA_DIR="
-        f"{default.value}; otherwise delete it"
-    ]
+        f"{default.value}; otherwise move or delete it"
+    )
+    if chosen == from_file.get(DATA_DIR) and not _has_data(chosen):
+        raise ConfigError(unused)
+    return [unused]
 
 
 def _has_data(directory: RawConfigValue) -> bool:
