@@ -34,10 +34,22 @@ def test_invalid_token_is_rejected_without_showing_it(text):
 
 
 @pytest.mark.parametrize(
-    "text", ["lbt_abc", "lbt_abc\n", "\ufefflbt_abc\r\n", '\n"lbt_abc"\n', " lbt_abc \nnotes\n"]
+    "text", ["lbt_abc", "lbt_abc\n", "\ufefflbt_abc\r\n", "\nlbt_abc\n", " lbt_abc \nnotes\n"]
 )
 def test_token_is_read_however_the_file_was_saved(text):
-    assert credentials_in(text.encode()) == credentials_in(text.encode("utf-16")) == "lbt_abc"
+    assert credentials_in(text.encode()) == "lbt_abc"
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (b'"lbt_abc"', "begins with a quote"),
+        *(("lbt_abc".encode(each), "UTF-16") for each in ("utf-16", "utf-16-le")),
+    ],
+)
+def test_token_that_would_be_misread_is_refused(data, cause):
+    with pytest.raises(ValueError, match=cause):
+        credentials_in(data)
 
 
 @pytest.mark.parametrize("data", [b"", b"\n\n", "ann:Schlüssel".encode(), "ann:Schlüssel".encode("latin-1")])

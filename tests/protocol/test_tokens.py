@@ -47,19 +47,19 @@ def test_change_keeps_comments_order_and_group_permission(tmp_path):
     assert path.stat().st_mode & 0o777 == 0o640
 
 
-def test_token_can_be_revoked_in_a_file_from_an_old_editor(tmp_path):
+def test_token_can_be_revoked_in_a_file_from_windows(tmp_path):
     path = tmp_path / "tokens"
     one, two = (tokens.with_token(name, NEVER)[0] for name in ("one", "two"))
-    path.write_bytes(b"\xef\xbb\xbf# Schl\xfcssel\r\n" + f"{one.line()}\r\n{two.line()}".encode())
+    path.write_bytes(f"# Schlüssel\r\n{one.line()}\r\n{two.line()}".encode("utf-8-sig"))
     assert tokens.read(path) == (one, two)
     tokens.change(path, lambda old: old[1:])
-    assert path.read_bytes() == b"# Schl\xfcssel\n\n" + two.line().encode()
+    assert path.read_bytes() == f"# Schlüssel\n\n{two.line()}".encode()
 
 
-def test_token_file_may_have_any_unicode_encoding_and_line_ends(tmp_path):
+def test_token_file_may_have_a_byte_order_mark_and_any_line_ends(tmp_path):
     path = tmp_path / "tokens"
     one, two = (tokens.with_token(name, NEVER)[0] for name in ("one", "two"))
-    for encoding in ("utf-8-sig", "utf-16"):
+    for encoding in ("utf-8", "utf-8-sig"):
         for end in ("\n", "\r\n", "\r"):
             path.write_bytes(f"# keys\n{one.line()}{two.line()}".replace("\n", end).encode(encoding))
             assert tokens.read(path) == (one, two)

@@ -135,10 +135,9 @@ def from_flags(options: argparse.Namespace) -> ConnectionContext:
 
 def from_environment(environ: Mapping[str, str]) -> ConnectionContext:
     """Return the settings in the LIFTBRIDGE_CLIENT_* variables, ignoring empty ones. Raises CommandError."""
-    from liftbridge.util.user_text import unwrapped
 
     names = ("SERVER", "TLS", "TLS_CA", "TLS_CERT", "TLS_KEY", "TOKEN_FILE", "TIMEOUT")
-    value = {name: unwrapped(environ.get(ENV_PREFIX + name, "")) or None for name in names}
+    value = {name: environ.get(ENV_PREFIX + name, "").strip() or None for name in names}
     tls = (value["TLS"] or "").lower()
     if tls and tls not in (*_YES, *_NO):
         raise CommandError(f"{ENV_PREFIX}TLS is {value['TLS']!r}; set it to true or false", ExitStatus.USAGE)
@@ -189,9 +188,12 @@ def resolve_target(
     except ValueError as error:
         raise CommandError(f"--tls-key: {error}", ExitStatus.USAGE) from error
     except ssl.SSLError as error:
-        shown = ", ".join(file for file in files if file)
-        reason = (error.reason or "no certificate or key in PEM form").lower().replace("_", " ")
-        text = f"{shown}: cannot be used for TLS ({reason}); give PEM files, and the certificate's own key"
+        from liftbridge.util.reloading_tls import describe_tls_error
+
+        text = (
+            f"{', '.join(filter(None, files))}: cannot be used for TLS ({describe_tls_error(error)}); "
+            "give PEM files, and the certificate's own key"
+        )
         raise CommandError(text, ExitStatus.USAGE) from error
     except OSError as error:
         missing = next((file for file in files if file and not os.access(file, os.R_OK)), "a TLS file")
@@ -241,10 +243,5 @@ def _check_private(path: Path) -> None:
 
 
 def _expand_path(file: str | None) -> str | None:
-    """Expand a path that was given in a flag, a variable or a context. Raises CommandError."""
-    from liftbridge.util.user_text import path_in
-
-    try:
-        return file and str(path_in(file))
-    except ValueError as error:
-        raise CommandError(f"{file}: {error}", ExitStatus.USAGE) from None
+    """Expand the `~` in a path that was given in a flag, a variable or a context."""
+    return file and os.path.expanduser(file)  # noqa: PTH111  # Path.expanduser raises for an unknown user

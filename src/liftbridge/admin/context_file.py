@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from liftbridge.admin.errors import CommandError, ExitStatus
-from liftbridge.util.user_text import decode
+from liftbridge.util.limited_files import utf8_text
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _MAX_BYTES = 1 << 20
@@ -131,7 +131,7 @@ def _parse_file(raw: bytes) -> SavedConnectionContexts:
     """Parse the contents of a context file. Raises ValueError."""
     if len(raw) > _MAX_BYTES:
         raise ValueError(f"the file is larger than {_MAX_BYTES} bytes")
-    if not (text := decode(raw).strip()):
+    if not (text := utf8_text(raw).strip()):
         return SavedConnectionContexts()
     document: Any = json.loads(text)
     entries = document.get("contexts") if isinstance(document, dict) else None

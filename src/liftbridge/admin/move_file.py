@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
-from liftbridge.util.user_text import TextDecodingError, decode
+from liftbridge.util.limited_files import utf8_text
 
 if TYPE_CHECKING:
     from liftbridge.client import Move
@@ -25,10 +25,10 @@ def read_moves(file: str) -> list[Move]:
     """Read moves from a file with one JSON object per line; `-` is standard input. Raises CommandError."""
     name = "standard input" if file == "-" else file
     try:
-        lines = decode(sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()).split("\n")
+        lines = utf8_text(sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()).split("\n")
     except OSError as error:
         raise CommandError(f"{file}: {error.strerror}; check the path", ExitStatus.USAGE) from error
-    except TextDecodingError as error:
+    except ValueError as error:
         raise CommandError(f"{name}: {error}", ExitStatus.USAGE) from error
     moves = []
     for number, line in enumerate(lines, 1):

@@ -15,7 +15,6 @@ from liftbridge.bench.errors import BenchError
 from liftbridge.bench.running import REQUEST_TIMEOUT
 from liftbridge.bench.server import ServerUnderTest, own_cluster
 from liftbridge.util.progress import ProgressBar
-from liftbridge.util.user_text import path_in
 
 SYNC_POLICIES = ("never", "interval", "always")
 STOP_SECONDS = 20.0
@@ -34,7 +33,7 @@ def add_arguments(
     output.add_arguments(parser)
     parser.add_argument(
         "--data-dir",
-        type=path_in,
+        type=output.expanded_path,
         default=Path(),
         help="where the server's temporary data directory is made; its disk is measured (current directory)",
     )

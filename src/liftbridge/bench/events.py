@@ -13,11 +13,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from liftbridge.admin.errors import unreadable_file_error
-from liftbridge.bench import common
+from liftbridge.bench import common, output
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.messages import STAMP_BYTES
 from liftbridge.bench.target import PublishWorkload
-from liftbridge.util.user_text import TextDecodingError, decode, path_in
+from liftbridge.util.limited_files import utf8_text
 
 DEFAULT_KEYS = 100_000
 # Each subscriber has a connection and a thread for each partition.
@@ -46,7 +46,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     group.add_argument(
         "--payloads",
-        type=path_in,
+        type=output.expanded_path,
         metavar="FILE",
         help=f"use its lines in rotation instead of --size, each behind a {STAMP_BYTES}-byte timestamp",
     )
@@ -97,8 +97,8 @@ def _read_payloads(path: Path) -> list[tuple[int, bytes]]:
     if len(data) > MAX_FILE_BYTES:
         raise BenchError(f"{path} is larger than {MAX_FILE_BYTES >> 20} MiB; take a sample with `head`")
     try:
-        text = decode(data)
-    except TextDecodingError as error:
+        text = utf8_text(data)
+    except ValueError as error:
         raise BenchError(f"{path}: {error}") from error
     payloads = [(number, line.encode()) for number, line in enumerate(text.split("\n"), 1) if line.strip()]
     if len(payloads) > 1 and _is_one_json_document(text):

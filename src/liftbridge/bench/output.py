@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import csv
 import json
+import os
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -12,7 +13,11 @@ from typing import TextIO
 
 from liftbridge.bench import plot, report
 from liftbridge.bench.errors import BenchError
-from liftbridge.util.user_text import path_in
+
+
+def expanded_path(text: str) -> Path:
+    """Return the path in an argument. Shells leave the `~` in `--csv=~/name` as it is."""
+    return Path(os.path.expanduser(text))  # noqa: PTH111  # Path.expanduser raises for an unknown user
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -20,7 +25,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--csv", metavar="FILE", help="write a line for each run, - for standard output instead of the text"
     )
-    parser.add_argument("--plot", type=path_in, metavar="FILE.png", help="draw the result; needs matplotlib")
+    parser.add_argument(
+        "--plot", type=expanded_path, metavar="FILE.png", help="draw the result; needs matplotlib"
+    )
 
 
 def check(options: argparse.Namespace) -> None:
@@ -30,7 +37,7 @@ def check(options: argparse.Namespace) -> None:
     if options.plot is not None:
         plot.check(options.plot)
     for name in (options.csv if options.csv != "-" else None, options.plot):
-        if name is not None and not path_in(str(name)).parent.is_dir():
+        if name is not None and not expanded_path(str(name)).parent.is_dir():
             raise BenchError(f"{Path(name).parent} is not a directory; create it, or write elsewhere")
 
 
@@ -49,7 +56,7 @@ def write(
     if options.csv == "-":
         write_csv(sys.stdout, options.command, machine, results)
     elif options.csv is not None:
-        with path_in(options.csv).open("w", newline="") as file:
+        with expanded_path(options.csv).open("w", newline="") as file:
             write_csv(file, options.command, machine, results)
     if options.plot is not None:
         plot.draw(options.plot, options.command, machine, results)

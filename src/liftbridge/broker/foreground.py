@@ -16,7 +16,6 @@ import trio
 from liftbridge.broker.app import LiftbridgeServer, ServerAddresses, run_until_signal
 from liftbridge.broker.cluster.bootstrap import MembershipRefusedError
 from liftbridge.broker.config import ConfigError, load
-from liftbridge.broker.config.written_values import suspicions
 from liftbridge.broker.datadir.identity import DataDirectoryError
 from liftbridge.broker.internal_streams.creation import InternalStreamError
 from liftbridge.broker.lifecycle import ServerPhaseTracker
@@ -69,7 +68,7 @@ def run_in_foreground(
         raft=config.logging.raft,
         nats=config.logging.nats,
     )
-    for warning in (*config.warnings, *suspicions(config, os.environ)):
+    for warning in config.warnings:
         logging.getLogger("liftbridge").warning("%s", warning)
     notifier = notify.from_environment(os.environ)
 

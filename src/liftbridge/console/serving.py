@@ -30,7 +30,8 @@ from liftbridge.console.poller import ClusterPoller
 from liftbridge.net.listening import ALL, open_listeners
 from liftbridge.protocol.token_file import TokenFileError
 from liftbridge.util.file_watch import FileChangeWatcher
-from liftbridge.util.pem_files import PassphraseCallback, load_pair
+from liftbridge.util.passphrase import PassphraseCallback
+from liftbridge.util.reloading_tls import load_pair
 
 DEFAULT_LISTEN = "127.0.0.1:8292"
 

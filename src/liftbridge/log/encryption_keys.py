@@ -27,6 +27,7 @@ Invariants:
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import os
 import struct
@@ -38,7 +39,6 @@ from liftbridge._log import SEGMENT_HEADER_BYTES, crc32c
 from liftbridge.log.errors import LogError
 from liftbridge.log.files import sync_data
 from liftbridge.util.durable_files import write_all
-from liftbridge.util.user_text import TextDecodingError, decode, suspicion
 
 MASTER_KEY_VARIABLE = "LIFTBRIDGE_ENCRYPTION_KEY"
 OLD_KEYS_SETTING = "streams.encryption.old.keys.file"
@@ -128,10 +128,7 @@ class MasterKeyring:
                 f"{MASTER_KEY_VARIABLE} is not set (invalid AES key size: 0 bytes); "
                 "set it to a string of exactly 16 or 32 bytes, the same at every start"
             )
-        doubt = suspicion(text)
-        active = MasterKey.of(
-            os.fsencode(text), f"{MASTER_KEY_VARIABLE} {doubt}" if doubt else MASTER_KEY_VARIABLE
-        )
+        active = MasterKey.of(os.fsencode(text), MASTER_KEY_VARIABLE)
         return cls(active, [] if old_keys is None else _read_old_keys(old_keys))
 
     @property
@@ -196,11 +193,10 @@ def _read_old_keys(path: Path) -> list[MasterKey]:
         raise MasterKeyError(
             f"{path}: a file of old keys may be at most {MAX_OLD_KEYS_BYTES // 1024} KiB long"
         )
-    try:
-        content = decode(content, secret=True).encode()
-    except TextDecodingError:
-        content = content.replace(b"\r\n", b"\n")  # a key may have any bytes
-    lines = enumerate(content.split(b"\n"), start=1)
+    if b"\0" in content:  # no variable can hold such a key
+        raise MasterKeyError(f"{path} has NUL bytes, as UTF-16 does; save the file as UTF-8")
+    # The file is not decoded, because a key may have any other bytes.
+    lines = enumerate(content.removeprefix(codecs.BOM_UTF8).splitlines(), start=1)
     return [MasterKey.of(line, f"{path}, line {number}") for number, line in lines if line.strip()]
 
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 import ipaddress
 from pathlib import Path
 
-from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import decode, unwrapped
+from liftbridge.util.limited_files import read_limited, utf8_text
+from liftbridge.util.printable import stray_character
 
 HEADER = "authorization"
 MAX_CHARACTERS = 1024
-_MAX_FILE_BYTES = 4 * MAX_CHARACTERS + 1024  # allows for any encoding and a short comment after the token
+_MAX_FILE_BYTES = 4 * MAX_CHARACTERS + 1024  # allows for a comment after the token
 
 
 def check_credentials(text: str) -> str:
@@ -31,8 +31,10 @@ def credentials_in(data: bytes) -> str:
 
     Raises ValueError if they are invalid. The error message never contains them.
     """
-    lines = (unwrapped(line) for line in decode(data, secret=True).split("\n"))
-    return check_credentials(next(filter(None, lines), ""))
+    token = utf8_text(data).lstrip().partition("\n")[0].rstrip()
+    if stray := stray_character(token):
+        raise ValueError(f"the token {stray}; remove it")
+    return check_credentials(token)
 
 
 def is_loopback(host: str) -> bool:

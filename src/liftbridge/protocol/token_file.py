@@ -32,8 +32,7 @@ from pathlib import Path
 
 from liftbridge.protocol.credentials import check_credentials
 from liftbridge.util.durable_files import replacing
-from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import TextDecodingError, decode
+from liftbridge.util.limited_files import read_text
 
 MAX_FILE_BYTES = 16 << 20
 MIN_PASSWORD = 12
@@ -157,11 +156,9 @@ def read(path: Path) -> tuple[TokenEntry, ...]:
 
 def _lines(path: Path) -> list[str]:
     try:
-        return decode(read_limited(path, MAX_FILE_BYTES), comment="#", secret=True).split("\n")
+        return read_text(path, MAX_FILE_BYTES).split("\n")
     except OSError as error:
         raise TokenFileError(f"cannot read {path}: {error.strerror or error}") from None
-    except TextDecodingError as error:
-        raise TokenFileError(f"{path}: {error}") from None
 
 
 def _parse_entry(words: Sequence[str]) -> TokenEntry:
@@ -230,7 +227,7 @@ def _locked(directory: Path) -> Iterator[None]:
 def _replace(path: Path, text: str) -> None:
     """Replace a file atomically, preserving its owner and its group's read permission."""
     with replacing(path) as file:
-        file.write(text.encode(errors="surrogateescape"))
+        file.write(text.encode())
         with suppress(FileNotFoundError):
             old = path.stat()
             if (old.st_uid, old.st_gid) != (os.geteuid(), os.getegid()):

@@ -18,7 +18,6 @@ from typing import Any
 
 from liftbridge.util.launcher import COMMAND, ServerProcess
 from liftbridge.util.processes import guarded
-from liftbridge.util.user_text import path_in
 
 _START_TIMEOUT = 60.0
 _STOP_TIMEOUT = 10.0
@@ -114,7 +113,7 @@ def _program() -> tuple[str, ...]:
     # An editable liftbridge-client has the sources of the server, but not its dependencies.
     if not named and find_spec("liftbridge.cli") and find_spec("purerpc"):
         return COMMAND
-    if program := shutil.which(str(path_in(named or "liftbridge"))):
+    if program := shutil.which(str(Path(named or "liftbridge").expanduser())):
         return (program,)
     raise RuntimeError(
         f"the tests need the program {named or 'liftbridge'} as their server, and it is not found; "

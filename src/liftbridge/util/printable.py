@@ -10,7 +10,9 @@ Tests: tests/admin/test_admin_values.py, tests/broker/config/test_config_values.
 from __future__ import annotations
 
 import re
+import unicodedata
 
+_QUOTES = tuple("\"'`\u00ab\u2018\u2019\u201a\u201c\u201d\u201e")
 _NEXT_URL = re.compile(r"(?<=[\s,])(?=(?:nats|tls)://)")
 _USER = re.compile(r"^(\[?(?:\w+://)?).*@", re.DOTALL)
 # Characters that Unicode classifies as letters or accents, but that are invisible.
@@ -25,6 +27,15 @@ def printable(text: str) -> str:
         each if each.isprintable() and each not in _BLANK else each.encode("unicode_escape").decode()
         for each in text
     )
+
+
+def stray_character(value: str) -> str:
+    """Describe a leftover of copying or quoting in a value, as in "begins with a quote", or return ""."""
+    if value.startswith(_QUOTES):
+        return "begins with a quote"
+    if "Cf" in map(unicodedata.category, value[:1] + value[-1:]):
+        return "begins or ends with an invisible character"
+    return ""
 
 
 def hide_users(text: str) -> str:

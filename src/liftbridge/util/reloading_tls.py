@@ -10,6 +10,8 @@ while a new certificate is written but its key is not yet.
 
 from __future__ import annotations
 
+import codecs
+import errno
 import logging
 import ssl
 from collections.abc import Callable
@@ -18,7 +20,6 @@ from pathlib import Path
 from typing import Any
 
 from liftbridge.util.file_watch import FileState, state_of
-from liftbridge.util.pem_files import load_authorities, load_pair
 
 # Programs that use the client configure this logger.
 logger = logging.getLogger("liftbridge.client")
@@ -33,6 +34,39 @@ _PROPERTIES = (
     "keylog_filename",
     "hostname_checks_common_name",
 )
+
+
+def load_authorities(context: ssl.SSLContext, file: str | PathLike[str]) -> None:
+    """Trust the CA certificates in a PEM file. Raises OSError, which includes ssl.SSLError."""
+    _check_pem(file)
+    ssl.SSLContext.load_verify_locations(context, file)  # `ReloadingSSLContext` overrides the method
+
+
+def load_pair(context: ssl.SSLContext, certificate: Any, key: Any = None, password: Any = None) -> None:
+    """Load a certificate chain and its private key from PEM files. Raises OSError and ValueError."""
+    for file in filter(None, (certificate, key)):
+        _check_pem(file)
+    ssl.SSLContext.load_cert_chain(context, certificate, key, password)
+
+
+def _check_pem(file: str | PathLike[str]) -> None:
+    """Raise ssl.SSLError for the text that OpenSSL would skip without an error, with its certificates."""
+    data = Path(file).read_bytes()
+    if b"\0" in data:
+        raise ssl.SSLError(errno.EILSEQ, f"{fspath(file)} has NUL bytes, as UTF-16 and DER do")
+    if data.find(codecs.BOM_UTF8, 1) > 0:
+        raise ssl.SSLError(errno.EILSEQ, f"{fspath(file)} has a byte order mark in the middle")
+
+
+def describe_tls_error(error: Exception) -> str:
+    """Return why `load_authorities` or `load_pair` failed, as a part of a sentence."""
+    if not hasattr(error, "reason"):  # only the errors of OpenSSL have one
+        return str(error)
+    if error.reason == "KEY_VALUES_MISMATCH":
+        return "key values mismatch: the key does not belong to the first certificate in the file"
+    if error.reason in (None, "PEM_LIB"):
+        return "no certificate or key in PEM form, or a -----BEGIN that is not on a line of its own"
+    return str(error.reason).lower().replace("_", " ")
 
 
 class ReloadingSSLContext(ssl.SSLContext):

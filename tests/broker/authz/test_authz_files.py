@@ -52,6 +52,13 @@ def test_policy_may_contain_comments_blanks_quotes_and_crlf(load):
     assert not policy.allows("eve", "orders", "Publish")
 
 
+@pytest.mark.parametrize("separator", [",", ";", "\t"])
+def test_policy_may_come_from_a_spreadsheet(load, separator):
+    policy = load(rules='\ufeff"p"|"Jörg"|a.b|Publish|\r\n||||\r\n'.replace("|", separator))
+    assert policy.rules == 1
+    assert policy.allows("Jörg", "a.b", "Publish")
+
+
 def test_model_lines_can_be_continued(load):
     text = MODEL.replace("&& r.obj", "\\\n  && r.obj")
     assert load(text).allows("ann", "orders", "Publish")
@@ -212,7 +219,10 @@ def test_invalid_model_is_rejected(load, model, line, complaint):
         ("g, ann, admins\n", 1, "'g' is not defined"),
         ("p, ann,, orders, Publish\n", 1, "this one 4"),
         ('p, "ann, orders, Publish\n', 1, "unexpected end of data"),
-        (b"p, \xff, orders, Publish\n", None, "line 1 is not UTF-8. It looks like windows-1252"),
+        (b"p, \xff, orders, Publish\n", None, "line 1 is not UTF-8; save the file as UTF-8"),
+        ("p, ann, orders, Publish\n".encode("utf-16-le"), None, "as UTF-16 and binary files do"),
+        (b"p, 'ann', orders, Publish\n", None, "line 1: the field \"'ann'\" begins with a quote"),
+        ("p, ann\u200b, orders, Publish\n".encode(), None, "ends with an invisible character"),
         (b"#" * ((16 << 20) + 1), None, "more than"),
     ],
 )

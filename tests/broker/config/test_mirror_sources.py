@@ -12,7 +12,7 @@ from liftbridge.broker.config.values import ConfigError
 
 def test_sources_from_a_file_of_windows(tmp_path):
     text = "EU:\r\n  servers: [a:1, b:2]\r\n  tls: {ca: ca.pem}\r\n  token.file: /t\r\nus.servers: c:3\r\n"
-    (tmp_path / "sources").write_text(text, encoding="utf-16")
+    (tmp_path / "sources").write_text(text, encoding="utf-8-sig")
     assert read_sources(tmp_path / "sources") == {
         "eu": MirrorSource("eu", ("a:1", "b:2"), True, tmp_path / "ca.pem", token_file=Path("/t")),
         "us": MirrorSource("us", ("c:3",)),

@@ -317,17 +317,13 @@ def test_help_command_prints_the_help(word):
     assert "--partitions" in cli(None, word, "stream").out or "create" in cli(None, word, "stream").out
 
 
-def test_variables_may_have_the_quotes_of_an_env_file(shared, tmp_path):
+@pytest.mark.parametrize(
+    ("name", "value"), [("SERVER", '"127.0.0.1:1"'), ("TIMEOUT", "'20'"), ("TOKEN_FILE", '"token"')]
+)
+def test_variable_with_the_quotes_of_an_env_file_is_refused(name, value):
     """`docker run --env-file` keeps them."""
-    token = tmp_path / "token"
-    token.write_bytes("\ufefflbt_something\r\n".encode())
-    token.chmod(0o600)
-    variables = {
-        "LIFTBRIDGE_CLIENT_SERVER": f'"{shared.address}"',
-        "LIFTBRIDGE_CLIENT_TIMEOUT": "'20'",
-        "LIFTBRIDGE_CLIENT_TOKEN_FILE": f'"{token}"',
-    }
-    cli(None, "stream", "list", **variables)
+    variables = {"LIFTBRIDGE_CLIENT_SERVER": NOBODY, f"LIFTBRIDGE_CLIENT_{name}": value}
+    assert value in cli(None, "stream", "list", status=2, **variables).err
 
 
 def test_commands_need_no_home_directory(tmp_path, monkeypatch):

@@ -239,10 +239,9 @@ def test_invalid_moves_are_rejected(line, tmp_path):
     assert refused.value.status is ExitStatus.USAGE
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_moves_may_come_from_windows(encoding, tmp_path):
+def test_moves_may_come_from_windows(tmp_path):
     file = tmp_path / "moves"
-    file.write_bytes('{"stream": "Küche", "partition": 0, "replicas": ["a"]}\r\n'.encode(encoding))
+    file.write_bytes('{"stream": "Küche", "partition": 0, "replicas": ["a"]}\r\n'.encode("utf-8-sig"))
     (move,) = read_moves(str(file))
     assert (move.stream, move.replicas) == ("Küche", ("a",))
 

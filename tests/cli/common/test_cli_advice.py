@@ -35,17 +35,6 @@ def test_limit_of_a_request_is_named(tmp_path, limit):
     assert "max_payload" not in done.err
 
 
-def test_name_with_a_separate_accent_is_explained(shared, tmp_path):
-    name = "Ko\u0308ln"
-    for command in (
-        ("publish", "--stream"),
-        ("subscribe",),
-        ("stream", "pause"),
-        ("backup", "--output", str(tmp_path / "b")),
-    ):
-        assert cli(shared, *command, name, stdin=b"x", status=3).err.count("composed form") == 1
-
-
 def test_advice_about_a_stream_works_in_the_failing_state(shared):
     name, copy = fresh(), fresh()
 

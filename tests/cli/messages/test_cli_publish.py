@@ -15,7 +15,7 @@ from rounds import soak
 from secured import Files
 from servers import NO_FAILOVER, Servers
 
-from liftbridge.admin.publishing.input_formats import MessageDefaults, separator_variants
+from liftbridge.admin.publishing.input_formats import MessageDefaults, key_separator
 from liftbridge.client import sync
 
 pytestmark = pytest.mark.quick
@@ -206,9 +206,9 @@ def test_failed_messages_are_counted(shared, stubs):
         ("lines", b"a\n\nb", [b"a", b"b"]),
         ("lines", b"", []),
         ("lines", b"\xef\xbb\xbfa\r\nb\r\n\r\n", [b"a", b"b"]),
-        ("lines", "ä\r\nb".encode("utf-16"), ["ä".encode(), b"b"]),
+        ("lines", "ä\r\nb".encode(), ["ä".encode(), b"b"]),
         ("null", b"\xef\xbb\xbfa\r\nb\0\xff\0", [b"\xef\xbb\xbfa\r\nb", b"\xff"]),
-        ("json", '[{"value": "ä"},\r\n{"value": "b"}]'.encode("utf-16"), ["ä".encode(), b"b"]),
+        ("json", '[{"value": "ä"},\r\n{"value": "b"}]'.encode("utf-8-sig"), ["ä".encode(), b"b"]),
         ("whole", b"\xff\xfea\r\n", [b"\xff\xfea\r\n"]),
         ("whole", b"", [b""]),
     ],
@@ -376,10 +376,10 @@ def test_invalid_command_line_exits_with_status_2(shared, arguments, text):
 
 @pytest.mark.parametrize(
     ("separator", "line"),
-    [("\\t", b"k\tv"), ("\\x1f", b"k\x1fv"), ("\\t", b"k\\tv"), ("\\", b"k\\v"), ("\\\\", b"k\\\\v")],
+    [("\\t", b"k\tv"), ("\\x1f", b"k\x1fv"), ("\\", b"k\\v"), ("\\\\", b"k\\\\v")],
 )
-def test_key_separator_has_escapes_and_keeps_its_literal_meaning(separator, line):
-    message = MessageDefaults(separators=separator_variants(separator)).outgoing(line, "line 1")
+def test_key_separator_has_escapes(separator, line):
+    message = MessageDefaults(separator=key_separator(separator)).outgoing(line, "line 1")
     assert (message.key, message.value) == (b"k", b"v")
 
 

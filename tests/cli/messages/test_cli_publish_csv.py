@@ -31,7 +31,7 @@ def parsed(data, size, key_column="customer", warn=pytest.fail):
         ORDERS.rstrip(),
         'customer, note, zip\n"Ann, Inc.", "two\nlines", 01234\nJörg, a 5" disk, \n',
         '\r\nCustomer ;note;zip;\r\nAnn, Inc.;"two\nlines";01234;\r\n;;;\r\nJörg;a 5" disk;;\r\n',
-        'sep=;\ncustomer;note;zip\nAnn, Inc.;"two\nlines";01234\nJörg;a 5" disk;\n',
+        '||\n"customer"|"note"|"zip"\nAnn, Inc.|"two\nlines"|01234\n\nJörg|a 5" disk|\n',
         'note\tcustomer\tzip\r"two\nlines"\tAnn, Inc.\t01234\ra 5" disk\tJörg\t\r',
     ],
 )
@@ -68,6 +68,8 @@ def test_file_with_a_wrong_row_publishes_nothing(shared, stubs, tmp_path, rest, 
         ("id,note\n", "no column 'customer'"),
         ("customer,a,a\n", "several columns"),
         ("customer,\na,b", "do not match"),
+        ("customer\nid;note\n1;a\n", "remove the title"),
+        ("customer;count;EUR, net\ntea;1;3,50\n", "choose with --separator"),
     ],
 )
 def test_wrong_header_is_refused(text, complaint):
@@ -78,7 +80,7 @@ def test_wrong_header_is_refused(text, complaint):
 def test_key_column_is_named_by_the_user(shared, stubs):
     name = create(stubs)
     flags = ("--input", "csv", "--key-column", "customer")
-    cli(shared, "publish", "--stream", name, *flags, stdin=ORDERS.encode("utf-16"))
+    cli(shared, "publish", "--stream", name, *flags, stdin=ORDERS.encode("utf-8-sig"))
     assert [(each.key.decode(), json.loads(each.value)) for each in read_all(stubs, name)] == MESSAGES
     assert "requires --input csv" in cli(NOBODY, "publish", name, *flags[2:], status=2).err
 
@@ -119,14 +121,13 @@ def test_exported_file_gives_the_same_messages(shared, stubs, tmp_path, writer):
 @pytest.mark.parametrize(
     ("text", "first"),
     [
-        ("item;EUR, net\ntea;3,50\npot;24\n", {"item": "tea", "EUR, net": "3,50"}),
-        ("sep=;\nitem;EUR, net\ntea;3,50\n", {"item": "tea", "EUR, net": "3,50"}),
+        ('item;"EUR, net"\ntea;3,50\npot;24\n', {"item": "tea", "EUR, net": "3,50"}),
         ('id,"a;b"\n1,"x;y"\n', {"id": "1", "a;b": "x;y"}),
-        ("note\nwait; then go\nup|down\n", {"note": "wait; then go"}),
+        ('note\n"wait; then go"\n', {"note": "wait; then go"}),
         ('note\n"a,b"\n"c,d"\n', {"note": "a,b"}),
     ],
 )
-def test_rows_decide_the_separator(text, first, size):
+def test_first_row_decides_the_separator(text, first, size):
     assert json.loads(parsed(text.encode(), size, None)[0][1]["value"]) == first
 
 
@@ -139,12 +140,6 @@ def test_ambiguous_file_needs_the_separator(shared, stubs, text):
     assert "--separator" in cli(shared, *command, stdin=text.encode(), status=2).err
     cli(shared, *command, "--separator", ";", stdin=text.encode())
     assert "3,50" in json.loads(read_all(stubs, name)[0].value).values()
-
-
-def test_likelier_of_two_separators_is_reported():
-    warnings = []
-    ((_, row),) = parsed(b"key;count;EUR, net\ntea;1;3,50\n", 1000, None, warnings.append)
-    assert row["key"] == "tea" and "split at ';'" in warnings[0]
 
 
 def test_apostrophes_of_a_table_are_reported_or_removed(shared, stubs, tmp_path):

@@ -73,5 +73,5 @@ def test_login_is_read_from_a_line_or_a_credentials_file(tmp_path, seed):
 
 def test_file_that_is_no_text_is_refused(tmp_path):
     (path := tmp_path / "user.creds").write_bytes(b"\x80\x81 no text")
-    with pytest.raises(CredentialsError, match=r"user\.creds cannot be used"):
+    with pytest.raises(CredentialsError, match=r"user\.creds cannot be read: line 1 is not UTF-8"):
         read_credentials(str(path))

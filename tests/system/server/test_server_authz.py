@@ -240,7 +240,7 @@ def test_worker_ends_when_its_right_is_revoked(files, tmp_path):
             "p, joe, s1, Publish\nq, a, b, c\n",
             "policy.csv line 2: the line type 'q' is not defined by the model",
         ),
-        (b"\xff\xfe\n", "policy.csv: it is not UTF-16-LE throughout"),
+        (b"\xff\xfe\n", "policy.csv: line 1 is not UTF-8"),
         (
             "p, joe, s1, Publish\np, joe, s1, subscribe\n",
             "policy.csv line 2 can never apply: there is no action",
@@ -270,7 +270,7 @@ def test_invalid_policy_changes_nothing(files, server, admin, policy, complaint)
 
 def test_policy_that_a_spreadsheet_has_saved_is_used(files, server, admin):
     rules = "".join(f"{rule.replace(', ', ';')}\r\n" for rule in (*ADMIN, "p, joe, s1, Publish;;"))
-    files.put("policy.csv", f"\ufeff# rules;;;;\r\n{rules};;;;\r\n".encode("utf-16-le"))
+    files.put("policy.csv", f"\ufeff# rules;;;;\r\n{rules};;;;\r\n".encode())
     reload(server)
     assert code(files.api(server, "joe"), "Publish")[0] is grpc.StatusCode.OK
 

@@ -4,7 +4,8 @@ The first row names the columns. The value of a message is the cell `value` if t
 the key, and otherwise a JSON object of the row. Cells stay text, because `01234` and `1,5` may not be
 numbers.
 
-Invariant: no cell is dropped, except the position and time of a message in an exported file.
+Invariants: no cell is dropped, except the position and time of a message in an exported file. The separator
+is never guessed: it is the only one that the first row has, or `--separator` must name it.
 
 Tests: tests/cli/messages/test_cli_publish_csv.py.
 """
@@ -17,11 +18,25 @@ from collections.abc import Callable
 from typing import Any
 
 from liftbridge.admin.export.formulas import unescape_formulas
-from liftbridge.admin.publishing.csv_dialect import SAMPLE_LINES, Dialect, dialect_of
 
+_SEPARATORS = ",;\t|"
 # `liftbridge table` and the console write these columns, which describe a message and are not in its value.
 _EXPORT_MARKS = {"partition", "offset", "subject"}
 _EXPORT_IGNORED = ("stream", "offset", "timestamp", "time", "subject")
+
+
+def separator_value(text: str) -> str:
+    """Parse the value of `--separator`. Raises ValueError."""
+    separator = "\t" if text == "\\t" else text
+    if len(separator) != 1 or separator in '"\r\n':
+        raise ValueError(f"{text!r} cannot separate cells: give one character, such as ';', or \\t for a tab")
+    return separator
+
+
+def _separators_in(line: str) -> list[str]:
+    """Return the usual separators that a line has outside quotes."""
+    unquoted = "".join(line.split('"')[::2])
+    return [each for each in _SEPARATORS if each in unquoted]
 
 
 class CsvReader:
@@ -44,9 +59,10 @@ class CsvReader:
         )
         self._line = 1
         self._warn = warn
-        self._separator = separator
+        self._is_separator_given = separator is not None
+        self._separator = separator or ","
+        self._is_spaced = False
         self._unescape = unescape
-        self._dialect = Dialect(",")
         self._names: list[str] = []
         self._is_table = False
 
@@ -59,22 +75,20 @@ class CsvReader:
         if lines and not last and not lines[-1].endswith(b"\n"):
             lines.pop()
         if not self._names:
-            try:
-                sample = b"".join(lines[:SAMPLE_LINES]).decode(errors="replace")
-                self._dialect = dialect_of(sample, self._separator)
-            except ValueError as error:  # further rows may still decide it
-                return [(self._line, error)] if last or len(lines) >= SAMPLE_LINES else []
-            if self._dialect.doubtful and len(lines) < 2 and not last:
+            decoded = (each.decode(errors="replace") for each in lines)
+            header = next((text for text in decoded if text.strip(_SEPARATORS + ' "\r\n')), None)
+            if header is None:  # there are only empty rows so far
                 return []
-        separator, spaced, _ = self._dialect
+            if ambiguity := self._choose_separator(header):
+                return [(self._line, ambiguity)]
         # The extra line shows an open quote as an error that is raised beyond the last line.
         texts = (each.decode() for each in [*lines, bytearray()])
-        rows = csv.reader(texts, delimiter=separator, skipinitialspace=spaced, strict=True)
+        rows = csv.reader(texts, delimiter=self._separator, skipinitialspace=self._is_spaced, strict=True)
         found = list[tuple[int, Any]]()
         used = 0
         try:
             for row in rows:
-                if any(map(str.strip, row)) and (message := self._take(row)):
+                if any(map(str.strip, row)) and (message := self._take(row, lines[used])):
                     found.append((self._line + used, message))
                 used = min(rows.line_num, len(lines))
         except csv.Error as error:
@@ -88,20 +102,37 @@ class CsvReader:
         self._reparse_size = 2 * len(self._pending) if len(self._pending) > len(chunk) > 4096 else 0
         return found
 
-    def _take(self, row: list[str]) -> dict[str, Any] | None:
-        """Return the message of a row, or None for the header. Raises ValueError."""
+    def _choose_separator(self, header: str) -> ValueError | None:
+        """Take the separator from the first row, or return why that is not possible."""
+        found = [] if self._is_separator_given else _separators_in(header)
+        if len(found) > 1:
+            return ValueError(
+                f"both {found[0]!r} and {found[1]!r} could separate the cells; choose with --separator"
+            )
+        self._separator = found[0] if found else self._separator
+        self._is_spaced = 0 < header.count(f"{self._separator} ") == header.count(self._separator)
+        return None
+
+    def _take(self, row: list[str], line: bytearray) -> dict[str, Any] | None:
+        """Return the message of a row that begins in `line`, or None for the header. Raises ValueError."""
         if not self._names:
-            if row[0].startswith("sep="):  # Excel's note of the separator
-                self._separator = self._dialect.separator
-            else:
-                self._read_header([name.strip() for name in row])
+            self._read_header([name.strip() for name in row])
             return None
+        if (
+            len(self._names) == 1
+            and not self._is_separator_given
+            and (found := _separators_in(line.decode()))
+        ):
+            raise ValueError(
+                f"the first row has one cell, but {found[0]!r} seems to separate those of this row; remove "
+                "the title, or if the file has one column, give a --separator that it does not contain"
+            )
         if len(row) != len(self._names) or any(
             cell for name, cell in zip(self._names, row, strict=True) if not name
         ):
             raise ValueError(
                 f"the cells of this row do not match the columns {self._names}; the first row must name each "
-                f"column, and a cell with {self._dialect.separator!r} needs quotes, unless --separator names "
+                f"column, and a cell with {self._separator!r} needs quotes, unless --separator names "
                 "another separator"
             )
         cells = {name: cell for name, cell in zip(self._names, row, strict=True) if name}
@@ -139,5 +170,3 @@ class CsvReader:
         self._names = names
         self._key_column = key
         self._is_table = set(names) >= _EXPORT_MARKS and "value_bytes" not in names
-        if self._dialect.doubtful:
-            self._warn(f"cells are split at {self._dialect.separator!r}; --separator names another separator")

@@ -56,30 +56,23 @@ class MessageDefaults:
     key: bytes = b""
     headers: Mapping[str, bytes] | None = None
     partition: int | None = None
-    separators: tuple[bytes, ...] = ()
-    """Alternative separators between a line's key and value. The first one that occurs in the line is used.
-    """
+    separator: bytes | None = None
 
     def outgoing(self, value: bytes, where: str) -> Outgoing:
         """Build the message for a value. Raises CommandError if the key separator is missing."""
         key = self.key
-        if self.separators:
-            separator = next((each for each in self.separators if each in value), None)
-            if separator is None:
-                text = f"{where}: there is no {self.separators[0]!r} between a key and a value"
+        if self.separator is not None:
+            if self.separator not in value:
+                text = f"{where}: there is no {self.separator!r} between a key and a value"
                 hint = "; for a tab, write --key-separator '\\t'" if b"\t" in value else ""
                 raise CommandError(text + hint, ExitStatus.USAGE)
-            key, _, value = value.partition(separator)
+            key, _, value = value.partition(self.separator)
         return lc.Outgoing(value, key, self.headers or {}, self.partition)
 
 
-def separator_variants(separator: str) -> tuple[bytes, ...]:
-    """Return a key separator both with its backslash escapes resolved and as it was typed.
-
-    Earlier releases did not resolve escapes, so scripts may rely on the literal form.
-    """
-    typed = raw_bytes(separator)
-    return _ESCAPE.sub(lambda found: found[0].decode("unicode_escape").encode("latin-1"), typed), typed
+def key_separator(text: str) -> bytes:
+    """Return the value of `--key-separator` with its backslash escapes resolved."""
+    return _ESCAPE.sub(lambda found: found[0].decode("unicode_escape").encode("latin-1"), raw_bytes(text))
 
 
 class RecordSplitter:
@@ -115,7 +108,7 @@ class RecordSplitter:
 class PublishInputReader:
     """A reader that turns the contents of a file descriptor into messages.
 
-    `name` identifies the input in errors. Without `encoding`, a byte order mark determines the encoding. With
+    `name` identifies the input in errors. Without `encoding`, text is UTF-8. With
     `exact`, lines are published byte for byte. `blank` counts the blank lines that were skipped. `warn` is
     called for each message that may not arrive as it was meant.
     """
@@ -217,15 +210,12 @@ class PublishInputReader:
             try:
                 record.decode()
             except UnicodeDecodeError:
-                error = not_utf8(where, record)
-                raise CommandError(
-                    f"{error}; --exact publishes the bytes as they are", error.status
-                ) from None
+                raise not_utf8(where, ", or give --exact to publish the bytes as they are") from None
         return self._defaults.outgoing(record, where)
 
     def _from_json(self, value: Any, where: str) -> Outgoing:
         if isinstance(value, UnicodeDecodeError):
-            raise not_utf8(where, value.object[value.start :].partition(b"\n")[0])
+            raise not_utf8(where)
         try:
             if isinstance(value, ValueError):
                 raise value

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
-from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import TextDecodingError, decode, unwrapped
+from liftbridge.util.limited_files import read_text
+from liftbridge.util.printable import stray_character
 
 MAX_FILE_BYTES = 16 << 20
 _SECTIONS = {
@@ -173,6 +173,9 @@ def read_rules(path: Path, model: CasbinModel) -> PolicyRules:
             ) from None
         if not kind and not any(values):
             continue
+        for value in values:
+            if stray := stray_character(value):  # a rule that denies would otherwise match nothing
+                raise AuthzFileError(f"{where}: the field {value!r} {stray}; remove it")
         if kind == "p":
             values = _without_empty_end(values, len(model.rule))
             if len(values) != len(model.rule):
@@ -199,8 +202,8 @@ def read_rules(path: Path, model: CasbinModel) -> PolicyRules:
     return PolicyRules(tuple(rules), links)
 
 
-# Spreadsheets separate fields with semicolons in locales that use a decimal comma, and optionally with tabs.
-_SEPARATOR = re.compile(r"""\s*["']?\s*\w+\s*["']?\s*([,;\t])""")
+# The separator is the character after the type of the line. Spreadsheets also write semicolons and tabs.
+_SEPARATOR = re.compile(r'\s*"?\w+"?\s*([,;\t])')
 
 
 def _row(line: str) -> list[str]:
@@ -209,13 +212,12 @@ def _row(line: str) -> list[str]:
     Names are normalized to NFC, because macOS writes accents in decomposed form and both forms look the same.
     """
     line = unicodedata.normalize("NFC", line.strip(" "))
-    # Excel uses a first line such as `sep=;` to declare the separator.
-    if line.startswith(("#", "sep=")) or not line.strip(',;"' + string.whitespace):
+    if line.startswith("#") or not line.strip(',;"' + string.whitespace):
         return [""]
     separated = _SEPARATOR.match(line)
     separator = separated[1] if separated else ","
     (row,) = csv.reader([line], delimiter=separator, skipinitialspace=True, strict=True)
-    fields = [unwrapped(field) for field in row]
+    fields = [field.strip() for field in row]
     # A spreadsheet puts quotes around a comment that contains a comma, so check for `#` again.
     return [""] if fields[0].startswith("#") else fields
 
@@ -229,8 +231,6 @@ def _without_empty_end(values: list[str], expected: int) -> list[str]:
 
 def _lines(path: Path) -> list[str]:
     try:
-        return decode(read_limited(path, MAX_FILE_BYTES), comment="#;").split("\n")
+        return read_text(path, MAX_FILE_BYTES).split("\n")
     except OSError as error:
         raise AuthzFileError(f"cannot read {path}: {error.strerror or error}") from None
-    except TextDecodingError as error:
-        raise AuthzFileError(f"{path}: {error}") from None

@@ -17,7 +17,7 @@ from liftbridge.broker.authz.matcher import CompiledPolicyMatcher
 from liftbridge.broker.authz.partial import ANYTHING, UnknownFieldPlaceholder
 from liftbridge.broker.authz.rpcs import ACTIONS, RPCS, RequiredPermission
 from liftbridge.core.metadata.validation import is_stream_name
-from liftbridge.util.user_text import has_unseen
+from liftbridge.util.printable import printable
 
 _SOMETHING = UnknownFieldPlaceholder(bool)
 _STREAM = UnknownFieldPlaceholder(is_stream_name)
@@ -45,7 +45,7 @@ def idle_lines(
         if (ignored := _IGNORED.get(model.effect)) == (rule[eft] if eft >= 0 else "allow"):
             yield line, f"the effect of the model, {model.effect.value}, ignores rules that {ignored}"
             continue
-        if unseen := next(filter(has_unseen, rule), ""):
+        if unseen := next(filter(_has_invisible_character, rule), ""):
             yield line, f"{unseen!r} contains an invisible character"
             continue
         action = rule[act] if act >= 0 else ""
@@ -77,6 +77,11 @@ def may_apply(
     somebody_else = UnknownFieldPlaceholder(lambda name: bool(name) and name not in named)
     clients: list[str | UnknownFieldPlaceholder] = [*named, somebody_else]
     return any(matcher.might_apply((client, resource, action), rule) is not False for client in clients)
+
+
+def _has_invisible_character(field: str) -> bool:
+    letters = field.replace("\u200c", "").replace("\u200d", "")  # some scripts need zero-width joiners
+    return printable(letters) != letters
 
 
 def _applies_to_any_action(matcher: CompiledPolicyMatcher, rule: tuple[str, ...], action: str) -> bool:

@@ -4,7 +4,7 @@
 - `loading.py` combines the sources into a checked `ServerConfig`. `reference.py` lists the keys for the
   manual.
 - `security_checks.py` refuses security settings that would have no effect.
-- `values.py` parses values, after `written_values.py` has normalized them.
+- `values.py` parses values.
 - `sources.py` reads the YAML file, the environment and the command line.
 - `secret_files.py` reads secrets from files, and `image_defaults.py` adds the defaults of a container image.
 - `partition_settings.py` merges the settings of a stream with those of the server.

@@ -19,7 +19,6 @@ from cryptography import x509
 
 from liftbridge.broker.config.keys import ClusteringConfig, NatsConfig, TlsConfig
 from liftbridge.broker.config.values import ConfigError
-from liftbridge.util.pem_files import read_certificates
 
 WARN_BEFORE = timedelta(days=30)
 EXPIRY_CHECK_INTERVAL = 3600.0
@@ -84,7 +83,7 @@ def read_certificate(key: str, path: Path, *, authorities: bool = False) -> Cert
     the new CA during a rotation.
     """
     try:
-        certificates = x509.load_pem_x509_certificates(read_certificates(path))
+        certificates = x509.load_pem_x509_certificates(path.read_bytes())
         chosen = (
             max(certificates, key=lambda each: each.not_valid_after_utc) if authorities else certificates[0]
         )

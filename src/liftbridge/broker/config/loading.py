@@ -6,8 +6,11 @@ Invariant: a setting that this server cannot honor is refused, never ignored.
 from __future__ import annotations
 
 import math
+import os
+import unicodedata
 from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from liftbridge.broker.config import sources
@@ -23,10 +26,9 @@ from liftbridge.broker.config.keys import (
     section_fields,
 )
 from liftbridge.broker.config.memory_limits import fit_budgets
-from liftbridge.broker.config.secret_files import with_secrets
+from liftbridge.broker.config.secret_files import SECRETS, with_secrets
 from liftbridge.broker.config.security_checks import check_security
-from liftbridge.broker.config.values import ConfigError, RawConfigValue
-from liftbridge.broker.config.written_values import separate_ports
+from liftbridge.broker.config.values import ConfigError, RawConfigValue, file_path
 from liftbridge.log.encryption_keys import (
     MASTER_KEY_VARIABLE,
     OLD_KEYS_SETTING,
@@ -35,9 +37,12 @@ from liftbridge.log.encryption_keys import (
 )
 from liftbridge.log.options import MAX_SEGMENT_BYTES
 from liftbridge.protocol.credentials import is_loopback
+from liftbridge.util.printable import stray_character
 from liftbridge.util.quantities import MINUTE, SECOND, ambiguity
 
 _KEYS = frozenset(all_keys())
+# Other servers may already use exactly the same text for these keys, so even an odd one is accepted.
+_SHARED_TEXTS = SECRETS | {"clustering.server.id", "clustering.namespace"}
 
 
 def load(
@@ -62,14 +67,15 @@ def load(
     sources.check_keys(settings, _KEYS)
     ignored += apply_image_defaults(settings, from_file, environ)
     given = {key: setting for key, setting in settings.items() if setting.value is not None}
-    two_ports = separate_ports(given)
+    _check_data_dir(given)
+    doubts = _check_texts(given)
     config = _complete(_build(given), given, environ)
     config, memory_warnings = fit_budgets(config, given, memory_limit)
     _check_durations(given)
     _check_combinations(config)
     check_security(config, settings)
     config = _with_keys(config, environ)
-    warnings = [*ignored, *two_ports, *_warnings(config, given, environ)]
+    warnings = [*ignored, *doubts, *_warnings(config, given, environ)]
     return replace(config, warnings=(*warnings, *memory_warnings))
 
 
@@ -93,6 +99,43 @@ def _read(section: str, given: Mapping[str, RawConfigValue]) -> dict[str, Any]:
         for key, item in section_fields(section)
         if key in given
     }
+
+
+# Values that would not mean what they seem to
+
+
+def _check_texts(given: Mapping[str, RawConfigValue]) -> list[str]:
+    """Refuse values with quotes, which `docker run --env-file` passes on. Return warnings about others."""
+    warnings = []
+    for key, setting in given.items():
+        where = f"{key} ({setting.origin})"
+        for text in (setting.value,) if isinstance(setting.value, str) else setting.value or ():
+            stray = stray_character(text.strip())
+            if stray and key not in _SHARED_TEXTS:
+                raise ConfigError(f"{where} {stray}, which would be a part of the value; remove it")
+            if stray:
+                warnings.append(f"{where} {stray}, which is a part of the value")
+            elif "${" in text:
+                warnings.append(f"{where} has the name of a variable, which the server does not expand")
+    return warnings
+
+
+def _check_data_dir(given: Mapping[str, RawConfigValue]) -> None:
+    """Refuse to start empty if the data may be in a directory whose name is another reading of `data.dir`.
+
+    Earlier releases took quotes and `~` as a part of the name, and accepted either form of an accent.
+    """
+    setting = given.get("data.dir")
+    if setting is None or (chosen := file_path().read("data.dir", setting)) is None:
+        return
+    written = str(setting.value).strip()
+    for name in (written, *(unicodedata.normalize(form, str(chosen)) for form in ("NFC", "NFD"))):
+        is_chosen = os.path.exists(name) and os.path.exists(chosen) and chosen.samefile(name)  # noqa: PTH110
+        if os.path.exists(name) and (stray_character(name) or not is_chosen):  # noqa: PTH110
+            raise ConfigError(
+                f"data.dir ({setting.origin}): an earlier release may have stored the data in the directory "
+                f"{Path(name).absolute()}; set data.dir to exactly that path, or move the directory"
+            )
 
 
 # Defaults that depend on other values

@@ -12,8 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from liftbridge.broker.config.values import ConfigError, RawConfigValue, file_path
-from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import TextDecodingError, decode
+from liftbridge.util.limited_files import read_text
 
 MAX_BYTES = 4096
 
@@ -24,6 +23,7 @@ SECRET_FILES = {
     "nats.token.file": "nats.token",
     "transition.old.secret.file": "transition.old.secret",
 }
+SECRETS = frozenset(SECRET_FILES.values())
 
 
 def with_secrets(settings: Mapping[str, RawConfigValue]) -> dict[str, RawConfigValue]:
@@ -42,13 +42,9 @@ def _read(key: str, setting: RawConfigValue) -> RawConfigValue:
     path = file_path().read(key, setting)
     assert path is not None, "the value is not empty"
     try:
-        data = read_limited(path, MAX_BYTES)
+        lines = [line for line in read_text(path, MAX_BYTES).split("\n") if line.strip()]
     except OSError as error:
         raise ConfigError(f"{key}: cannot read {path}: {error.strerror or error}") from None
-    try:
-        lines = [line for line in decode(data, secret=True).split("\n") if line.strip()]
-    except TextDecodingError as error:
-        raise ConfigError(f"{key}: {path}: {error}") from None
     if not lines:
         raise ConfigError(f"{key}: {path} is empty; write the secret into it")
     return RawConfigValue("\n".join(lines), f"file {path}")

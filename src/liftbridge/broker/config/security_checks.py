@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from liftbridge.broker.config.keys import ServerConfig
+from liftbridge.broker.config.secret_files import SECRETS
 from liftbridge.broker.config.values import ConfigError, RawConfigValue
-from liftbridge.broker.config.written_values import SECRETS
 from liftbridge.protocol.credentials import is_loopback
 
 _AUTHZ = "tls.client.authz.enabled"

@@ -14,14 +14,13 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import yaml
 
 from liftbridge.broker.config.values import ConfigError, Raw, RawConfigValue, shown
-from liftbridge.broker.config.written_values import prepared
-from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import TextDecodingError, decode, path_in
+from liftbridge.util.limited_files import read_limited, utf8_text
 
 MAX_FILE_BYTES = 64 * 1024
 MAX_VALUES = 10_000
@@ -59,10 +58,13 @@ class _StrictYamlLoader(yaml.SafeLoader):
 def from_file(path: str) -> dict[str, RawConfigValue]:
     """Return the settings of the YAML file at `path`. Raises ConfigError if it cannot be read or parsed."""
     try:
-        data = read_limited(path_in(path), MAX_FILE_BYTES)
+        data = read_limited(Path(path).expanduser(), MAX_FILE_BYTES)
     except OSError as error:
         raise ConfigError(f"cannot read the configuration file {path}: {error.strerror or error}") from None
-    except ValueError as error:  # a path with a NUL in it, or the home directory of an unknown user
+    except (
+        ValueError,
+        RuntimeError,
+    ) as error:  # a path with a NUL in it, or the home directory of an unknown user
         raise ConfigError(f"cannot read the configuration file {shown(path)}: {error}") from None
     return from_yaml(data, path)
 
@@ -73,9 +75,10 @@ def from_yaml(data: bytes, origin: str) -> dict[str, RawConfigValue]:
     Raises ConfigError if it is not a YAML mapping, repeats a key, or is too large once aliases are expanded.
     """
     try:
-        root = _compose(decode(data), origin)
-    except TextDecodingError as error:
+        text = utf8_text(data)
+    except ValueError as error:
         raise ConfigError(f"{origin}: not valid YAML: {error}") from None
+    root = _compose(text, origin)
     settings: dict[str, RawConfigValue] = {}
     lines: dict[str, int] = {}
     if root is None or root.tag == _NULL_TAG:
@@ -89,7 +92,7 @@ def from_yaml(data: bytes, origin: str) -> dict[str, RawConfigValue]:
             raise ConfigError(f"{origin}: the key {key} is given twice, in lines {lines[key]} and {line}")
         settings[key] = RawConfigValue(value, f"{origin}, line {line}")
         lines[key] = line
-    return prepared(settings)
+    return settings
 
 
 def _compose(text: str, origin: str) -> yaml.Node | None:
@@ -198,13 +201,13 @@ def from_environment(
                 f"{key}: the environment variables {set_names[0]} and {set_names[1]} differ; set one of them"
             )
         settings[key] = RawConfigValue(environ[set_names[0]], f"environment variable {set_names[0]}")
-    return prepared(settings), ignored
+    return settings, ignored
 
 
 def from_flags(flags: Mapping[str, object]) -> dict[str, RawConfigValue]:
     """Convert command-line flags to settings. Values may be strings, numbers, booleans or lists of
     strings."""
-    return prepared({key: RawConfigValue(_as_text(value), COMMAND_LINE) for key, value in flags.items()})
+    return {key: RawConfigValue(_as_text(value), COMMAND_LINE) for key, value in flags.items()}
 
 
 def _as_text(value: object) -> Raw:

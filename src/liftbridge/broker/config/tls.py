@@ -14,8 +14,7 @@ from pathlib import Path
 
 from liftbridge.broker.config.keys import ClusteringConfig, NatsConfig, TlsConfig
 from liftbridge.broker.config.values import ConfigError
-from liftbridge.util.pem_files import load_authorities, load_pair, read_text
-from liftbridge.util.reloading_tls import ReloadingSSLContext
+from liftbridge.util.reloading_tls import ReloadingSSLContext, describe_tls_error, load_authorities, load_pair
 
 
 def server_ssl_context(tls: TlsConfig, *, accept_no_certificate: bool = False) -> ssl.SSLContext | None:
@@ -101,8 +100,8 @@ def _load_pair(load: Callable[..., None], cert_key: str, cert: Path, key_key: st
     except (ssl.SSLError, ValueError, OSError) as error:
         raise ConfigError(
             f"{cert_key} {cert} and {key_key} {key} cannot be used: "
-            f"{_pair_fault(cert_key, cert, key_key, key) or _reason(error)}; give a certificate and its "
-            "private key in PEM form, the key without a pass phrase"
+            f"{_pair_fault(cert_key, cert, key_key, key) or describe_tls_error(error)}; give a certificate "
+            "and its private key in PEM form, the key without a pass phrase"
         ) from None
 
 
@@ -112,10 +111,12 @@ def _pair_fault(cert_key: str, cert: Path, key_key: str, key: Path) -> str:
     OpenSSL's own message for most of these problems is just "PEM lib".
     """
     try:
-        certificates = read_text(cert)
-        private = read_text(key)
+        certificates = cert.read_text("latin-1")
+        private = key.read_text("latin-1")
     except OSError:
         return ""
+    if "\0" in certificates + private:
+        return ""  # the error of `load_pair` names this cause
     if "-----BEGIN CERTIFICATE-----" not in certificates:
         if "PRIVATE KEY-----" in certificates:
             return f"{cert_key} has a private key and no certificate"
@@ -135,7 +136,7 @@ def _load_authorities(load: Callable[..., None], key: str, path: Path) -> None:
         load(path)
     except (ssl.SSLError, ValueError, OSError) as error:
         raise ConfigError(
-            f"{key} {path} cannot be used: {_reason(error)}; give certificates in PEM form"
+            f"{key} {path} cannot be used: {describe_tls_error(error)}; give certificates in PEM form"
         ) from None
 
 
@@ -145,8 +146,3 @@ def _check_readable(key: str, path: Path) -> None:
             file.read(1)
     except OSError as error:
         raise ConfigError(f"{key}: cannot read {path}: {error.strerror or error}") from None
-
-
-def _reason(error: Exception) -> str:
-    reason = getattr(error, "reason", None)
-    return str(reason or error).lower().replace("_", " ")

@@ -28,7 +28,6 @@ from liftbridge.util.quantities import (
     parse_size,
     parse_whole,
 )
-from liftbridge.util.user_text import path_in
 
 INT32_MAX = 2**31 - 1
 
@@ -245,7 +244,10 @@ def file_path() -> ConfigValueParser[Path | None]:
         value = _single(raw)
         if _CONTROL.search(value):
             raise ValueError
-        return path_in(value) if value else None
+        try:
+            return Path(value).expanduser() if value else None
+        except RuntimeError:
+            raise ValueError("there is no such home directory, so write the whole path") from None
 
     return ConfigValueParser("a path", parse, name="file")
 
@@ -321,6 +323,8 @@ def host_name() -> ConfigValueParser[str | None]:
 
     def parse(raw: Raw) -> str | None:
         value = _single(raw)
+        if (address := _LISTEN.fullmatch(value)) and address[1] is not None:
+            raise ValueError("it has a port, which has a key of its own")
         value = value[1:-1] if value.startswith("[") and value.endswith("]") else value
         if not _HOST.fullmatch(value):
             raise ValueError

@@ -8,7 +8,6 @@ import os
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
-from pathlib import Path
 from typing import TypeAlias
 
 from liftbridge.admin.connection import (
@@ -23,7 +22,6 @@ from liftbridge.admin.errors import ExitStatus, contains_exception, explain
 from liftbridge.admin.formatting import as_json, plain
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import argument, integer
-from liftbridge.util.user_text import composition_hint, path_in
 
 ClientAction: TypeAlias = "Callable[[argparse.Namespace, lc.Client, CommandOutput], Awaitable[None]]"
 
@@ -31,14 +29,14 @@ ClientAction: TypeAlias = "Callable[[argparse.Namespace, lc.Client, CommandOutpu
 def completes(action: argparse.Action, kind: str) -> None:
     """Set what the shell completes for an argument: `file`, `stream`, `context` or `broker`.
 
-    A `file` is also read with `path_in`, because shells leave the `~` in `--file=~/name` as it is.
+    A `file` also has its `~` expanded, because shells leave the one in `--file=~/name` as it is.
     """
     action.completes = kind  # type: ignore[attr-defined]
     if kind == "file":
         convert = action.type if callable(action.type) else str
-        # A text that `path_in` does not change is passed on exactly, since it may be a URL.
+        # The value stays a text, since it may be a URL. Data in a directory that is named `~` stays in use.
         action.type = argument(
-            lambda text: convert(text if (path := path_in(text)) == Path(text) else str(path))
+            lambda text: convert(text if os.path.lexists(text) else os.path.expanduser(text))  # noqa: PTH111
         )
 
 
@@ -202,10 +200,6 @@ def run_confirmed(options: argparse.Namespace, action: ClientAction, question: s
 
 def fail(options: argparse.Namespace, status: ExitStatus, text: str) -> int:
     """Print an error on standard error and return `status`."""
-    if status is ExitStatus.NOT_FOUND:
-        names = (getattr(options, each, "") for each in ("name", "stream", "streams"))
-        if (hint := composition_hint(" ".join(map(str, names)))) not in text:
-            text += f"; {hint}"
     if options.json:
         sys.stderr.write(as_json({"error": text, "exit": int(status)}).decode())
     else:

@@ -50,7 +50,6 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.names import CURSORS_STREAM
 from liftbridge.util.addresses import split_address
-from liftbridge.util.user_text import composition_hint
 
 _NUMBERS_RECHECK_INTERVAL = 1.0
 _BOOTSTRAP_DELAY = 0.25  # seconds before a bootstrap address is tried instead of an advertised one
@@ -263,10 +262,7 @@ class RpcRouter:
         if info is None:
             info = (await self.metadata([name], timeout=timeout)).streams.get(name)
         if info is None:
-            hint = composition_hint(name)
-            raise NotFoundError.of(
-                Reason.STREAM_NOT_FOUND, f"there is no stream {name!r}{hint and f': {hint}'}"
-            )
+            raise NotFoundError.of(Reason.STREAM_NOT_FOUND, f"there is no stream {name!r}")
         return info
 
     async def partition(

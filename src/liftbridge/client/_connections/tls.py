@@ -6,7 +6,7 @@ import os
 import ssl
 from os import PathLike, fspath
 
-from liftbridge.util.pem_files import PassphraseCallback
+from liftbridge.util.passphrase import PassphraseCallback
 from liftbridge.util.reloading_tls import ReloadingSSLContext
 
 

@@ -13,8 +13,7 @@ from typing import Any
 import nkeys
 from nats.aio.client import RawCredentials
 
-from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import TextDecodingError, decode
+from liftbridge.util.limited_files import read_text
 
 MAX_FILE_BYTES = 1 << 20
 _BLOCK = re.compile(r"-{3,}\s*BEGIN ([A-Z ]+?)\s*-{3,}\s*([A-Za-z0-9._=+/\-]+?)\s*-{3,}\s*END \1\s*-{3,}")
@@ -45,13 +44,9 @@ def read_login(path: str) -> dict[str, Any]:
 
 def _text(path: str) -> str:
     try:
-        data = read_limited(Path(path), MAX_FILE_BYTES)
+        return read_text(Path(path), MAX_FILE_BYTES)
     except OSError as error:
         raise CredentialsError(f"the credentials file {path} cannot be read: {error.strerror}") from None
-    try:
-        return decode(data, secret=True)
-    except TextDecodingError as error:
-        raise CredentialsError(f"the credentials file {path} cannot be used: {error}") from None
 
 
 def _credentials(text: str, path: str) -> RawCredentials:

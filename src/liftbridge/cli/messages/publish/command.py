@@ -17,7 +17,7 @@ from functools import partial
 
 from liftbridge.admin.deferred import lc, trio
 from liftbridge.admin.errors import CommandError, ExitStatus
-from liftbridge.admin.publishing.csv_dialect import separator_value
+from liftbridge.admin.publishing.csv_input import separator_value
 from liftbridge.admin.publishing.input_formats import INPUT_FORMATS
 from liftbridge.admin.publishing.text_input import known_encoding
 from liftbridge.admin.values import MAX_OFFSET, check_text, duration, header, time_value
@@ -82,7 +82,8 @@ def parser() -> argparse.ArgumentParser:
         "--separator",
         type=argument(separator_value),
         metavar="CHARACTER",
-        help="what separates cells with --input csv; \\t is a tab (default: detected from the first rows)",
+        help="what separates cells with --input csv; \\t is a tab (default: the comma, semicolon, tab or "
+        "vertical bar in the first row)",
     )
     what.add_argument(
         "--unescape",
@@ -112,8 +113,7 @@ def parser() -> argparse.ArgumentParser:
         "--encoding",
         type=argument(known_encoding),
         metavar="NAME",
-        help="encoding of the input, such as windows-1252; messages are published as UTF-8 (default: "
-        "UTF-8, unless the input has a byte order mark)",
+        help="encoding of the input, such as windows-1252; messages are published as UTF-8 (default: UTF-8)",
     )
     text.add_argument(
         "--exact",

@@ -16,8 +16,8 @@ from liftbridge.admin.publishing.input_formats import (
     NumberedInputMessage,
     PublishInputReader,
     RateLimiter,
+    key_separator,
     open_input,
-    separator_variants,
 )
 from liftbridge.admin.values import raw_bytes
 from liftbridge.cli.common.output import note
@@ -35,8 +35,8 @@ def ack_policy(options: argparse.Namespace) -> AckPolicy:
 async def input_batches(options: argparse.Namespace) -> AsyncGenerator[list[NumberedInputMessage], None]:
     """Yield batches of input messages at the requested rate, with a progress bar for a regular file."""
     headers: Mapping[str, bytes] = dict(options.header) | (options.delay or {})
-    separators = () if options.key_separator is None else separator_variants(options.key_separator)
-    defaults = MessageDefaults(raw_bytes(options.key or ""), headers, options.partition, separators)
+    separator = None if options.key_separator is None else key_separator(options.key_separator)
+    defaults = MessageDefaults(raw_bytes(options.key or ""), headers, options.partition, separator)
     if options.value is not None:
         if options.value == "-":
             note("the message is a dash; leave it out to publish standard input")

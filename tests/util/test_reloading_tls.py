@@ -5,9 +5,8 @@ from contextlib import suppress
 
 import pytest
 import trustme
-from cryptography import x509
 
-from liftbridge.util.pem_files import load_authorities, load_pair, read_certificates
+from liftbridge.util.reloading_tls import describe_tls_error, load_authorities, load_pair
 
 CA = trustme.CA()
 MIDDLE = CA.create_child_ca()
@@ -39,12 +38,8 @@ def with_mark(text: str) -> bytes:
     return text.encode("utf-8-sig")
 
 
-def utf16(text: str) -> bytes:
-    return text.replace("\n", "\r\n").encode("utf-16")
-
-
-def macintosh(text: str) -> bytes:
-    return text.replace("\n", "\r").encode()
+def from_windows(text: str) -> bytes:
+    return text.replace("\n", "\r\n").encode("utf-8-sig")
 
 
 def with_notes(text: str) -> bytes:
@@ -55,10 +50,9 @@ def in_latin1(text: str) -> bytes:
     return f"# für die Küche\n{text}".encode("latin-1")
 
 
-@pytest.mark.parametrize("saved", [clean, with_mark, utf16, macintosh, with_notes, in_latin1])
-@pytest.mark.parametrize("order", [(OWN, *CHAIN), (*CHAIN, OWN), (ROOT, *CHAIN, OWN), (ROOT, OWN, *CHAIN)])
-def test_certificates_work_however_they_were_saved(tmp_path, saved, order):
-    (tmp_path / "cert.pem").write_bytes(saved("".join(order)))
+@pytest.mark.parametrize("saved", [clean, with_mark, from_windows, with_notes, in_latin1])
+def test_ordinary_files_work(tmp_path, saved):
+    (tmp_path / "cert.pem").write_bytes(saved("".join([OWN, *CHAIN])))
     (tmp_path / "key.pem").write_bytes(saved(KEY))
     # A server that trusts two authorities must not lose the first one.
     (tmp_path / "ca.pem").write_bytes(saved(ROOT + trustme.CA().cert_pem.bytes().decode()))
@@ -68,12 +62,10 @@ def test_certificates_work_however_they_were_saved(tmp_path, saved, order):
     load_authorities(client, tmp_path / "ca.pem")
     assert len(client.get_ca_certs()) == 2
     shake(server, client)
-    first = x509.load_pem_x509_certificates(read_certificates(tmp_path / "cert.pem"))[0]
-    assert first == x509.load_pem_x509_certificate(OWN.encode())
 
 
 def test_certificate_and_key_may_share_a_file(tmp_path):
-    (tmp_path / "both.pem").write_text(ROOT + "".join(CHAIN) + KEY + OWN)
+    (tmp_path / "both.pem").write_text(KEY + OWN + "".join(CHAIN))
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load_pair(server, tmp_path / "both.pem")
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -81,14 +73,32 @@ def test_certificate_and_key_may_share_a_file(tmp_path):
     shake(server, client)
 
 
-def test_files_may_be_joined_without_a_line_break(tmp_path):
-    (tmp_path / "both.pem").write_text("".join(each.strip() for each in (OWN, *CHAIN, KEY)))
-    (tmp_path / "ca.pem").write_text(trustme.CA().cert_pem.bytes().decode().strip() + ROOT)
-    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    load_pair(server, tmp_path / "both.pem")
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    load_authorities(client, tmp_path / "ca.pem")
-    shake(server, client)
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        ((OWN + CHAIN[0]).encode("utf-16"), "has NUL bytes"),
+        (clean(OWN) + CHAIN[0].encode("utf-16-le"), "has NUL bytes"),
+        (with_mark(OWN + "\n") + with_mark(CHAIN[0]), "has a byte order mark in the middle"),
+        (clean(OWN.strip() + CHAIN[0]), "not on a line of its own"),
+    ],
+    ids=["UTF-16", "partly UTF-16", "joined with marks", "joined without a line break"],
+)
+def test_file_that_would_lose_a_certificate_is_refused(tmp_path, data, cause):
+    (tmp_path / "cert.pem").write_bytes(data)
+    (tmp_path / "key.pem").write_text(KEY)
+    with pytest.raises(ssl.SSLError) as error:
+        load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), tmp_path / "cert.pem", tmp_path / "key.pem")
+    assert cause in describe_tls_error(error.value)
+    with pytest.raises(ssl.SSLError) as error:
+        load_authorities(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), tmp_path / "cert.pem")
+    assert cause in describe_tls_error(error.value)
+
+
+def test_chain_must_begin_with_the_certificate_of_the_key(tmp_path):
+    (tmp_path / "both.pem").write_text("".join([*CHAIN, OWN, KEY]))
+    with pytest.raises(ssl.SSLError) as error:
+        load_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), tmp_path / "both.pem")
+    assert "does not belong to the first certificate" in describe_tls_error(error.value)
 
 
 def test_other_files_are_refused(tmp_path):
