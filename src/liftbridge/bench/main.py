@@ -31,35 +31,20 @@ from liftbridge.bench import (
     subscribe,
 )
 from liftbridge.bench.errors import BenchError
-from liftbridge.util.abbreviations import FrozenAbbreviationsParser
 from liftbridge.util.exception_groups import leaves
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
 
 STOPPED = "stopped"
-# Only these flags can be abbreviated, so that a new flag cannot make an abbreviation in a script ambiguous.
-_ABBREVIATED = (
-    "--ack-policy --against --batches --csv --data-dir --flow-control-window --gib --help "
-    "--jetstream-consumer --json --messages --nats --nats-pid --no-ceiling --plot --publishers --rate "
-    "--repeat --scan --server --server-pid --size --subscribers --sync --tail --via --window"
-)
-
-
-class _Parser(FrozenAbbreviationsParser):
-    def parse_known_args(  # type: ignore[override]
-        self, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
-    ) -> tuple[argparse.Namespace, list[str]]:
-        given = sys.argv[1:] if args is None else args
-        return super().parse_known_args([self.expand_abbreviation(word) for word in given], namespace)
 
 
 def parser() -> argparse.ArgumentParser:
-    top = _Parser(
+    top = argparse.ArgumentParser(
         prog="liftbridge-bench",
         description="Benchmark a Liftbridge server. By default, a temporary server is started for the run.",
+        allow_abbrev=False,
     )
-    top.freeze_abbreviations()
     commands = top.add_subparsers(dest="command", required=True)
     for name, module, text in (
         ("publish", publish, "messages with acks, synchronous or pipelined, over NATS or gRPC"),
@@ -75,9 +60,9 @@ def parser() -> argparse.ArgumentParser:
             help=text,
             description=module.__doc__,
             formatter_class=argparse.RawDescriptionHelpFormatter,
+            allow_abbrev=False,
         )
         module.add_arguments(command)
-        command.freeze_abbreviations(_ABBREVIATED.split())
         command.set_defaults(workload=module.run)
     return top
 

@@ -80,24 +80,12 @@ def test_surplus_argument_is_named_as_it_was_typed(capsys):
     assert "unrecognized arguments: 30s;" in capsys.readouterr().err
 
 
-def test_unambiguous_abbreviation_of_a_flag_is_accepted(capsys):
-    parser = CommandParser(allow_abbrev=True)
+def test_flags_cannot_be_abbreviated(capsys):
+    parser = CommandParser()
     parser.add_argument("--nodes", type=int)
-    parser.add_argument("--nats-port", type=int)
-    parser.add_argument("more", nargs="?")
-    assert parser.parse_args(["--nod", "3", "x"]).nodes == 3
     with pytest.raises(SystemExit):
-        parser.parse_args(["--n", "3"])
-    assert "ambiguous" in capsys.readouterr().err
-
-
-def test_later_flags_neither_break_abbreviations_nor_count_as_one():
-    parser = CommandParser(allow_abbrev=True)
-    parser.add_argument("--offset")
-    parser.freeze_abbreviations()
-    parser.add_argument("--owner")
-    parser.add_argument("--off")
-    assert vars(parser.parse_args(["--o", "1", "--off", "2"])) == {"offset": "1", "owner": None, "off": "2"}
+        parser.parse_args(["--nod", "3"])
+    assert "there is no flag --nod; did you mean --nodes?" in capsys.readouterr().err
 
 
 def test_actions_have_hidden_short_names():

@@ -79,9 +79,9 @@ def test_stream_keeps_offsets_settings_cursors_and_erasures(lost, target, client
     assert client.stream("cards").subject == "pay.cards"
     assert client.fetch_cursor("reader", "cards", 1) == 3
 
-    # The flags of earlier releases may be abbreviated. A second stream leaves the subject to the first.
+    # A second stream leaves the subject to the first.
     name, partition = fresh(), f"{files_of(lost, 'cards')}/1"
-    done = cli(None, "log", "restore", partition, name, "--o", "8", f"--s={target.address}", **KEY)
+    done = cli(None, "log", "restore", partition, name, "--offset", "8", f"--server={target.address}", **KEY)
     assert "lacks messages of partition 0" in done.err
     assert [each.offset for each in read_all(target.api(), name, 1)] == [8, 9]
     assert client.stream(name).subject == name

@@ -4,8 +4,7 @@ argparse sets an optional positional argument to None as soon as a flag precedes
 VALUE` would fail. This parser therefore reorders the command line first: flags with their values, then `--`,
 then the positional arguments.
 
-Flags cannot be abbreviated, except in commands that were released with abbreviations, because an abbreviation
-in a script can break when a flag is added.
+Flags cannot be abbreviated, because an abbreviation in a script can break when a flag is added.
 """
 
 from __future__ import annotations
@@ -18,7 +17,6 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from typing import Any, NoReturn, TypeVar
 
-from liftbridge.util.abbreviations import FrozenAbbreviationsParser
 from liftbridge.util.printable import printable
 
 USAGE = 2
@@ -31,14 +29,13 @@ _NEGATIVE = re.compile(r"-[0-9]+")
 _T = TypeVar("_T")
 
 
-class CommandParser(FrozenAbbreviationsParser):
+class CommandParser(argparse.ArgumentParser):
     """An ArgumentParser for a command or an action."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
-        options.setdefault("allow_abbrev", False)
         formatter = options.get("formatter_class", argparse.HelpFormatter)
         options["formatter_class"] = partial(formatter, width=_help_width())
-        super().__init__(*args, **options)
+        super().__init__(*args, allow_abbrev=False, **options)
 
     def add_subparsers(self, **options: Any) -> Any:
         """Add subcommands, with the aliases in `SHORT_ACTIONS`."""
@@ -66,7 +63,7 @@ class CommandParser(FrozenAbbreviationsParser):
         flags: list[str] = []
         others: list[str] = []
         words = iter(given)
-        for word in map(self.expand_abbreviation, words):
+        for word in words:
             if word == "--":
                 others += words
             elif not self._is_flag(word):
@@ -85,36 +82,23 @@ class CommandParser(FrozenAbbreviationsParser):
         """Return whether `token` is a known flag. Exits with a usage error if it is an unknown flag."""
         if len(token) < 2 or not token.startswith("-"):
             return False
-        if self._actions_of(token):
+        name = token.partition("=")[0]
+        if name in self._option_string_actions or token[:2] in self._option_string_actions:
             return True
         if " " in token or _NEGATIVE.fullmatch(token):
             return False
-        name = token.partition("=")[0]
         likely = suggestion(name, self._option_string_actions)
         return self.error(f"there is no flag {name}" + (f"; did you mean {likely}?" if likely else ""))
 
     def _takes_next_word(self, token: str) -> bool:
         """Return whether the flag `token` takes the next word as its value."""
         if token.startswith("--"):
-            (action, *_) = self._actions_of(token)
-            return action.nargs != 0 and "=" not in token
+            return "=" not in token and self._option_string_actions[token].nargs != 0
         for position, letter in enumerate(token[1:], 2):
             found = self._option_string_actions.get(f"-{letter}")
             if found is None or found.nargs != 0:
                 return found is not None and position == len(token)
         return False
-
-    def _actions_of(self, token: str) -> list[argparse.Action]:
-        """Return the argparse actions that match `token`; several for an ambiguous abbreviation."""
-        known = self._option_string_actions
-        name = token.partition("=")[0]
-        if name in known:
-            return [known[name]]
-        if not name.startswith("--"):
-            return [known[name[:2]]] if name[:2] in known else []
-        if not self.allow_abbrev:
-            return []
-        return [action for form, action in known.items() if form.startswith(name)]
 
 
 @cache

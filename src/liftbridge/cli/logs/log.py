@@ -53,11 +53,9 @@ Encrypted messages need LIFTBRIDGE_ENCRYPTION_KEY, and stay encrypted."""
 
 
 def parser() -> argparse.ArgumentParser:
-    # Version 0.1 accepted abbreviated flags for this command, so they must keep working.
     top = CommandParser(
         prog="liftbridge log",
         description="Verify, dump and repair log files, or restore a stream from them.",
-        allow_abbrev=True,
     )
     actions = top.add_subparsers(metavar="verify | dump | repair | restore", required=True)
     verify = _add(actions, "verify", "check log files for damage", _VERIFY_HELP)
@@ -92,7 +90,6 @@ def parser() -> argparse.ArgumentParser:
         "restore",
         help="restore a stream from its log files",
         description=_RESTORE_HELP,
-        allow_abbrev=True,
     )
     completes(restore.add_argument("directory", metavar="DIR", type=Path, help=LOG_DIRECTORIES), "file")
     restore.add_argument("stream", metavar="STREAM", type=argument(check_text), help="the stream to create")
@@ -104,7 +101,6 @@ def parser() -> argparse.ArgumentParser:
         help="start at this offset in each partition",
     )
     add_connection(restore)
-    restore.freeze_abbreviations()
     add_overrides(restore, "the original's, or STREAM if another stream records that")
     restore.set_defaults(run=partial(_run, "restore"))
     return top
@@ -117,7 +113,6 @@ def _add(actions: Any, name: str, summary: str, text: str) -> argparse.ArgumentP
         description=text,
         epilog=_EXITS,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=True,
     )
     completes(parser.add_argument("directory", metavar="DIR", type=Path, help=LOG_DIRECTORIES), "file")
     add_json(parser)

@@ -31,11 +31,9 @@ if TYPE_CHECKING:
 
 
 def parser() -> argparse.ArgumentParser:
-    # Version 0.1 accepted abbreviated flags for this command, so they must keep working.
     parser = CommandParser(
         prog="liftbridge dev",
         description="Start a local server or cluster together with a NATS server, for development.",
-        allow_abbrev=True,
     )
     completes(
         parser.add_argument("--data-dir", "-d", default="./data", help="data directory (default: ./data)"),
