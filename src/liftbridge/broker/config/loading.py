@@ -129,9 +129,9 @@ def _check_data_dir(given: Mapping[str, RawConfigValue]) -> None:
     if setting is None or (chosen := file_path().read("data.dir", setting)) is None:
         return
     written = str(setting.value).strip()
-    for name in (written, *(unicodedata.normalize(form, str(chosen)) for form in ("NFC", "NFD"))):
-        is_chosen = os.path.exists(name) and os.path.exists(chosen) and chosen.samefile(name)  # noqa: PTH110
-        if os.path.exists(name) and (stray_character(name) or not is_chosen):  # noqa: PTH110
+    names = written, unicodedata.normalize("NFC", str(chosen)), unicodedata.normalize("NFD", str(chosen))
+    for name in filter(os.path.exists, names):
+        if stray_character(name) or not (os.path.exists(chosen) and chosen.samefile(name)):  # noqa: PTH110
             raise ConfigError(
                 f"data.dir ({setting.origin}): an earlier release may have stored the data in the directory "
                 f"{Path(name).absolute()}; set data.dir to exactly that path, or move the directory"
