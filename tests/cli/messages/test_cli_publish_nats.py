@@ -1,7 +1,12 @@
 """`liftbridge publish --nats`: what NATS refuses is an error."""
 
+import signal
+import subprocess
+import sys
+
 import pytest
-from cli_support import cli
+from calls import TIMEOUT
+from cli_support import cli, environment
 from harness import Nats
 
 USERS = """
@@ -34,3 +39,27 @@ def test_denied_subject_is_an_error(nats, login, lines):
 def test_message_above_the_limit_of_nats_is_an_error(nats, login):
     done = cli(None, "publish", "others", "x" * 1001, "--nats", nats.url, *login, status=1)
     assert "1001 bytes, and this NATS server accepts 1000; raise its max_payload" in done.err
+
+
+@pytest.mark.parametrize("bridge", ["BRIDGE", "ThreadedAsyncioBridge()"])
+def test_signal_stops_a_busy_command(nats, login, bridge):
+    program = f"""from liftbridge.cli.main import main
+from liftbridge.net.nats import asyncio_bridge
+asyncio_bridge.BRIDGE = asyncio_bridge.{bridge}
+raise SystemExit(main())"""
+    command = [sys.executable, "-c", program, "publish", "others", "--nats", nats.url, *login]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0, env=environment()) as process:
+        try:
+            process.stdin.write(b"one\n" * 50_000)  # more than a pipe holds, so the command is reading by now
+            process.send_signal(signal.SIGTERM)
+            assert process.wait(TIMEOUT) == 128 + signal.SIGTERM
+        finally:
+            process.kill()
+
+
+def test_lines_before_a_wrong_one_are_sent(nats, login):
+    """Only a message that has reached NATS can be denied."""
+    done = cli(None, "publish", "orders", "--nats", nats.url, *login, stdin=b"one\n\xff\n", status=6)
+    assert "permissions violation" in done.err
+    done = cli(None, "publish", "others", "--nats", nats.url, *login, stdin=b"one\n\xff\n", status=2)
+    assert "standard input, line 2 is not UTF-8" in done.err

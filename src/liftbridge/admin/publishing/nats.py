@@ -1,14 +1,16 @@
 """Sends plain messages to NATS without acks, for `liftbridge publish --nats`.
 
-nats-py uses asyncio, so its event loop runs in a worker thread. It is given one batch at a time, so a slow
-NATS server slows down the reading of the input. The flush after each batch confirms that the server has
-received it, and NATS reports a refused publish before it responds to the flush.
+nats-py uses asyncio, so it runs behind the bridge to asyncio. It is given one batch at a time, so a slow NATS
+server slows down the reading of the input. The flush after each batch confirms that the server has received
+it, and NATS reports a refused publish before it responds to the flush.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import nats
@@ -16,6 +18,7 @@ import nats.errors
 import trio
 
 from liftbridge.admin.errors import CommandError, ExitStatus
+from liftbridge.net.nats import asyncio_bridge
 from liftbridge.net.nats.credentials import read_login
 
 CONNECT_TIMEOUT = 5
@@ -30,26 +33,51 @@ async def publish(
     url: str, credentials: str | None, subject: str, batches: AsyncIterator[Sequence[bytes]]
 ) -> int:
     """Send all values and return their number. Raises CommandError if NATS is unreachable or refuses one."""
-    loop = asyncio.SelectorEventLoop()
+    # nats-py can swallow a cancellation, so the sending task also ends when this channel is closed.
+    sender, receiver = trio.open_memory_channel[Sequence[bytes]](0)
+    bridge = asyncio_bridge.BRIDGE
     sent = 0
-    errors: list[Exception] = []
-    try:
-        client = await _in_loop(loop, url, _connect(url, credentials, errors))
+    wrong_input: CommandError | None = None
+    async with bridge.opened(), trio.open_nursery() as tasks, sender:
+        tasks.start_soon(bridge.call_asyncio, partial(_send_batches, url, credentials, subject, receiver))
         try:
             async for values in batches:
-                await _in_loop(loop, url, _send(client, subject, values, errors))
+                await sender.send(values)
                 sent += len(values)
-        finally:
-            with trio.CancelScope(shield=True):
-                await _in_loop(loop, url, client.close())
-    finally:
-        loop.close()
+        except CommandError as error:
+            wrong_input = error  # raising it here would cancel the messages before it
+    if wrong_input is not None:
+        raise wrong_input
     return sent
 
 
-async def _in_loop(loop: asyncio.AbstractEventLoop, url: str, work: Any) -> Any:
+async def _send_batches(
+    url: str, credentials: str | None, subject: str, batches: AsyncIterator[Sequence[bytes]]
+) -> None:
+    """Connect, and send the batches that Trio supplies. This runs on asyncio."""
+    errors: list[Exception] = []
+    values: Sequence[bytes] | None = None
+
+    async def receive() -> None:
+        nonlocal values
+        values = await anext(batches, None)
+
+    with _explaining_errors(url):
+        client = await _connect(url, credentials, errors)
+        try:
+            while True:
+                await asyncio_bridge.BRIDGE.call_trio(receive)
+                if values is None:
+                    return
+                await _send(client, subject, values, errors)
+        finally:
+            await client.close()
+
+
+@contextmanager
+def _explaining_errors(url: str) -> Iterator[None]:
     try:
-        return await trio.to_thread.run_sync(loop.run_until_complete, work)
+        yield
     except CommandError as error:
         raise CommandError(f"{url}: {error}", error.status) from error
     except (OSError, nats.errors.Error, asyncio.TimeoutError, ValueError) as error:

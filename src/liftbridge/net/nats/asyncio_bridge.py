@@ -1,4 +1,4 @@
-"""Bridges asyncio and Trio, because the nats-py handshake is asyncio code and the server runs on Trio.
+"""Bridges asyncio and Trio, because nats-py is asyncio code, and the server and `publish` run on Trio.
 
 trio-asyncio runs an asyncio loop inside Trio, but it depends on parts of asyncio that Python 3.14 has
 removed. From that version on, an asyncio loop runs in a worker thread and calls into Trio for all I/O. Both

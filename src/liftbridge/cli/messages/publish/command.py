@@ -162,7 +162,11 @@ def _command(options: argparse.Namespace) -> int:
 
 def _publish(options: argparse.Namespace) -> int:
     if options.nats is not None:
-        return run_local(options, lambda: trio.run(publish_to_nats, options))
+        # A KeyboardInterrupt inside an asyncio task would end the bridge's loop, and the command would hang.
+        return run_local(
+            options,
+            lambda: trio.run(publish_to_nats, options, restrict_keyboard_interrupt_to_checkpoints=True),
+        )
     # Reading input needs worker threads that Ctrl-C can abandon, and therefore Trio.
     action = publish_to_stream if options.stream else publish_to_subject
     return run(options, action, short=options.value is not None, streaming=True)
