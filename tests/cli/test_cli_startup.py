@@ -52,7 +52,6 @@ def loaded(*arguments):
     ids=" ".join,
 )
 def test_commands_without_server_import_no_slow_modules(arguments):
-    """The completion script contains the parsers of all commands."""
     assert loaded(*arguments) == []
 
 

@@ -8,3 +8,6 @@ if not hasattr(liftbridge, "__version__"):
         "uninstalled from the same environment; reinstall it with `pip install --force-reinstall --no-deps "
         ".` in its repository"
     )
+
+COMPLETING = "_ARGCOMPLETE"
+"""The variable that is set when a shell runs this program to complete a line."""

@@ -14,15 +14,15 @@ import sys
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from liftbridge.cli.commands import COMMANDS, SHELLS, SHORT_COMMANDS, module_of
-from liftbridge.cli.flags import parse_flags, spellings
+from liftbridge.cli import COMPLETING
+from liftbridge.cli.commands import COMMANDS, SHORT_COMMANDS, module_of
+from liftbridge.cli.flags import parse_flags
 from liftbridge.util import termination
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable, Iterator
 
-_FOLDER = os.path.dirname(__file__)  # noqa: PTH120  # pathlib is slow to import
 _COMMANDS_WITH_SIGNAL_HANDLERS = ("dev", "console")
 
 
@@ -77,12 +77,14 @@ def _open_standard_files() -> None:
 
 
 def _run(arguments: list[str]) -> int:
+    if COMPLETING in os.environ:
+        from liftbridge.cli.shell.completion import complete_line
+
+        complete_line()
     if arguments and arguments[0] in ("help", "h"):
         arguments = [*arguments[1:2], "--help"]
     if arguments and arguments[0] in SHORT_COMMANDS:
         arguments = [*SHORT_COMMANDS[arguments[0]], *arguments[1:]]
-    if len(arguments) == 2 and arguments[0] == "completion" and arguments[1] in SHELLS:
-        return _print_completion(arguments[1])
     if arguments and arguments[0] in COMMANDS:
         parser = _parser(arguments[0])
         with _reporting_write_errors():  # parsing may print the help
@@ -123,69 +125,8 @@ def _run_command(options: argparse.Namespace, command: str) -> int:
 
 
 def _parser(command: str) -> argparse.ArgumentParser:
-    module = importlib.import_module(module_of(command))
-    parser: argparse.ArgumentParser = module.parser()
-    if command == "completion":
-        parser.set_defaults(run=lambda options: _print_completion(options.shell))
+    parser: argparse.ArgumentParser = importlib.import_module(module_of(command)).parser()
     return parser
-
-
-def _print_completion(shell: str) -> int:
-    script = _cached_completion(shell)
-    with _reporting_write_errors():
-        print(script, end="")
-    return 0
-
-
-def _cached_completion(shell: str) -> str:
-    """Return a shell's completion script, from a cache in `__pycache__` if that is up to date.
-
-    Shells request the script at every start, and generating it imports the parsers of all commands. The first
-    line of the cache file is a fingerprint of the sources, so changing a command invalidates it.
-    """
-    stamp = _source_fingerprint()
-    file = os.path.join(_FOLDER, "__pycache__", f"completion.{shell}")  # noqa: PTH118
-    try:
-        with open(file, encoding="utf-8") as kept:  # noqa: PTH123
-            if kept.readline() == stamp:
-                return kept.read()
-    except (OSError, ValueError):
-        pass
-    script = _completion(shell)
-    if not sys.dont_write_bytecode:
-        _write_cache(file, stamp + script)
-    return script
-
-
-def _source_fingerprint() -> str:
-    """Return a comment line with the name, size and mtime of each source file that affects completion."""
-    found = []
-    settings = os.path.join(_FOLDER, os.pardir, "protocol")  # noqa: PTH118
-    for folder in (settings, *sorted(path for path, _, _ in os.walk(_FOLDER) if "__pycache__" not in path)):
-        with os.scandir(folder) as entries:
-            found += sorted((each.name, each.stat()) for each in entries if each.name.endswith(".py"))
-    return f"# {[(name, status.st_size, status.st_mtime_ns) for name, status in found]}\n"
-
-
-def _write_cache(file: str, text: str) -> None:
-    """Replace the cache file atomically, since several shells may start at the same time."""
-    new = f"{file}.{os.getpid()}"
-    try:
-        with open(new, "w", encoding="utf-8") as kept:  # noqa: PTH123
-            kept.write(text)
-        os.replace(new, file)  # noqa: PTH105
-    except OSError:
-        pass  # the installation may be read-only, and the cache is optional
-
-
-def _completion(shell: str) -> str:
-    """Generate a shell's completion script from the parsers of all commands."""
-    from liftbridge.cli.shell.completion import script
-    from liftbridge.cli.shell.completion_scripts import FlagCompletionSpec
-
-    parsers = {name: (_parser(name), text) for name, (_, text) in COMMANDS.items()}
-    flags = [FlagCompletionSpec(forms, text, "any" if takes else "") for forms, text, takes in spellings()]
-    return script(shell, parsers, flags, SHORT_COMMANDS)
 
 
 if __name__ == "__main__":

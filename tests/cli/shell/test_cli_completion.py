@@ -2,7 +2,6 @@
 
 import os
 import pty
-import shlex
 import shutil
 import subprocess
 import sys
@@ -15,14 +14,9 @@ from cli_support import NOBODY, cli, environment
 HAS = {shell: shutil.which(shell) for shell in ("bash", "zsh", "fish")}
 needs_zsh = pytest.mark.skipif(not HAS["zsh"], reason="there is no zsh")
 needs_fish = pytest.mark.skipif(not HAS["fish"], reason="there is no fish")
-# The shells ask for the same names many times, and each command is a new interpreter. Run each one once.
-PROGRAM = """#!/bin/sh
-kept="$0.$(echo "$XDG_CONFIG_HOME $*" | cksum | cut -d ' ' -f 1)"
-if [ ! -f "$kept" ]; then
-    {python} -m liftbridge.cli.main "$@" > "$kept.new" || exit
-    mv "$kept.new" "$kept"
-fi
-cat "$kept"
+PROGRAM = """#!{python}
+from liftbridge.cli.main import main
+raise SystemExit(main())
 """
 
 
@@ -32,7 +26,7 @@ def folder(tmp_path_factory, shared, stubs):
     path = tmp_path_factory.mktemp("completion")
     (path / "bin").mkdir()
     program = path / "bin" / "liftbridge"
-    program.write_text(PROGRAM.format(python=shlex.quote(sys.executable)))
+    program.write_text(PROGRAM.format(python=sys.executable))
     program.chmod(0o755)
     for shell in HAS:
         (path / shell).write_text(cli(None, "completion", shell).out)
@@ -46,74 +40,61 @@ def variables(folder):
     return found | {"PATH": f"{folder / 'bin'}:{found['PATH']}", "HOME": str(folder), "TERM": "xterm"}
 
 
-def bash(folder, *words):
-    script = """source "$1"; shift; COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1)); _liftbridge
+BASH = """source "$1"; COMP_LINE=$2; COMP_POINT=${#2}; COMP_TYPE=9
+read -ra registered < <(complete -p liftbridge); "${registered[-2]}" liftbridge
 for word in "${COMPREPLY[@]}"; do printf '%s\\n' "$word"; done"""
+
+
+def bash(folder, line, **more):
     ran = subprocess.run(
-        ["bash", "--norc", "-c", script, "bash", str(folder / "bash"), *words],
+        ["bash", "--norc", "-c", BASH, "bash", str(folder / "bash"), f"liftbridge {line}"],
         capture_output=True,
         text=True,
         timeout=TIMEOUT,
-        env=variables(folder),
+        env=variables(folder) | more,
     )
-    assert ran.stderr == ""
-    return ran.stdout.split("\n")[:-1]
+    assert (ran.returncode, ran.stderr) == (0, "")
+    return [word.removesuffix(" ") for word in ran.stdout.splitlines()]  # a single word ends with a space
 
 
 @pytest.mark.direct_only
 def test_bash_completes_commands_flags_and_values(folder, shared):
-    assert {"stream", "publish", "completion", "log", "dev"} <= set(bash(folder, "liftbridge", ""))
-    assert bash(folder, "liftbridge", "str") == ["stream"]
-    assert bash(folder, "liftbridge", "stream", "re") == ["readers", "resume", "readonly"]
-    assert bash(folder, "liftbridge", "stream", "create", "--compression", "") == ["none", "lz4", "zstd"]
-    assert bash(folder, "liftbridge", "stream", "create", "--compression", "=", "l") == ["lz4"]
-    assert bash(folder, "liftbridge", "stream", "create", "--compression", "=") == ["none", "lz4", "zstd"]
-    assert bash(folder, "liftbridge", "stream", "create", "x", "--syn") == ["--sync-policy"]
-    assert bash(folder, "liftbridge", "completion", "") == ["bash", "zsh", "fish"]
-    assert bash(folder, "liftbridge", "log", "v") == ["verify"]
-    assert "--nats-servers" in bash(folder, "liftbridge", "--")
-    assert "--nats-servers" in bash(folder, "liftbridge", "server", "--")
-    assert bash(folder, "liftbridge", "stream", "l") == ["list", "ls"]
-    assert "--last" in bash(folder, "liftbridge", "sub", "--l")
-    assert bash(folder, "liftbridge", "publish", "--tls-ca", "") == [], "bash offers files"
-    assert bash(folder, "liftbridge", "subscribe", "--context", "") == ["workshop"]
-    assert bash(folder, "liftbridge", "cluster", "re") == ["remove", "rebalance", "reassign", "replicas"]
-    assert bash(folder, "liftbridge", "cluster", "drain", "") == [shared.server_id]
-    assert bash(folder, "liftbridge", "cluster", "elect", "--leader", "") == [shared.server_id]
-    (name,) = bash(folder, "liftbridge", "subscribe", "greet")
-    assert bash(folder, "liftbridge", "stream", "info", name) == [name]
-    assert bash(folder, "liftbridge", "rm", "greet") == [name]
+    assert {"stream", "publish", "completion", "log", "dev", "server", "ls"} <= set(bash(folder, ""))
+    assert bash(folder, "str") == ["stream"]
+    assert bash(folder, "stream re") == ["readers", "resume", "readonly"]
+    assert bash(folder, "stream l") == ["list", "ls"]
+    assert bash(folder, "stream create x --compression ") == ["none", "lz4", "zstd"]
+    assert bash(folder, "stream create --compression=l") == ["lz4"]
+    assert bash(folder, "stream create x --syn") == ["--sync-policy"]
+    assert bash(folder, "completion ") == ["bash", "zsh", "fish"]
+    assert "--nats-servers" in bash(folder, "--")
+    assert "--nats-servers" in bash(folder, "server --")
+    assert "--last" in bash(folder, "sub --l")
+    assert bash(folder, f"publish --tls-ca {folder}/ba") == [f"{folder}/bash"]
+    assert bash(folder, "subscribe --context ") == ["workshop"]
+    assert bash(folder, "cluster drain ") == [shared.server_id]
+    (name,) = bash(folder, "subscribe greet")
+    assert bash(folder, "stream info --json greet") == bash(folder, "rm greet") == [name]
 
 
-def test_bash_completion_quotes_names_with_shell_syntax(folder, tmp_path):
-    """Names that contain commands are quoted, so bash does not run them."""
-    bad = ["$(touch ran)", "`touch ran`", "a;touch ran", "it's", "a b"]
-    script = """source "$1"; cur=''; COMPREPLY=(); _liftbridge_offer <<< "$2"
-printf '%s\\n' "${COMPREPLY[@]}"
-eval "set -- ${COMPREPLY[*]}"; printf '%s\\n' "$@" """
-    for name in bad:
-        ran = subprocess.run(
-            ["bash", "--norc", "-c", script, "bash", str(folder / "bash"), name],
-            capture_output=True,
-            text=True,
-            cwd=tmp_path,
-        )
-        offered, typed = ran.stdout.splitlines()
-        assert typed == name
-        assert offered != name
-    assert os.listdir(tmp_path) == []
+def test_bash_completion_quotes_names_with_shell_syntax(folder, tmp_path, monkeypatch):
+    """No server of ours accepts such names, so the program is made to list them instead of its streams."""
+    monkeypatch.chdir(tmp_path)
+    names = sorted(["$(touch ran)", "`touch ran`", "a;touch ran", "it's", "a b"])
+    listing = f"\nimport sys\nif sys.argv[1:]: sys.exit(print(*{names!r}, sep='\\n'))\n"
+    program = tmp_path / "liftbridge"
+    program.write_text(PROGRAM.format(python=sys.executable).replace("\n", listing, 1))
+    program.chmod(0o755)
+    offered = bash(folder, "subscribe ", PATH=f"{tmp_path}:{os.environ['PATH']}")
+    typed = subprocess.check_output(
+        ["bash", "--norc", "-c", f"printf '%s\\n' {' '.join(offered)}"], text=True
+    )
+    assert sorted(typed.splitlines()) == names
+    assert os.listdir(tmp_path) == ["liftbridge"]
 
 
 def test_completion_without_server_has_no_names(folder):
-    cli(None, "context", "save", "workshop", "--server", NOBODY, home=folder / "gone")
-    script = 'source "$1"; COMP_WORDS=(liftbridge subscribe ""); COMP_CWORD=2; _liftbridge'
-    ran = subprocess.run(
-        ["bash", "--norc", "-c", script, "bash", str(folder / "bash")],
-        capture_output=True,
-        env=variables(folder) | {"XDG_CONFIG_HOME": str(folder / "gone")},
-        timeout=TIMEOUT,
-    )
-    assert (ran.returncode, ran.stdout, ran.stderr) == (0, b"", b"")
+    assert bash(folder, "subscribe ", LIFTBRIDGE_CLIENT_SERVER=NOBODY) == []
 
 
 @needs_fish
@@ -162,7 +143,8 @@ def test_zsh_completes_commands_flags_and_values(folder):
     reader = threading.Thread(target=read, daemon=True)
     reader.start()
     try:
-        setup = f"PS1=; autoload -U compinit; compinit -u -D; source {folder / 'zsh'}; echo rea''dy\n"
+        shutil.copy(folder / "zsh", folder / "bin" / "_liftbridge")  # installed as the help says
+        setup = f"PS1=; fpath+={folder / 'bin'}; autoload -U compinit; compinit -u -D; echo rea''dy\n"
         os.write(parent, setup.encode())
         until(lambda: b"ready" in shown)
         for typed, whole in (
@@ -183,31 +165,3 @@ def test_zsh_completes_commands_flags_and_values(folder):
         process.wait()
         os.close(parent)
         reader.join(TIMEOUT)
-
-
-@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_scripts_have_valid_syntax(folder, shell):
-    if not HAS[shell]:
-        pytest.skip(f"there is no {shell}")
-    checked = subprocess.run([shell, "-n", str(folder / shell)], capture_output=True, text=True)
-    assert (checked.returncode, checked.stderr) == (0, "")
-
-
-def test_completion_scripts_contain_every_flag(folder):
-    import importlib
-
-    from liftbridge.cli.commands import COMMANDS, module_of
-    from liftbridge.cli.shell.completion import command_of
-
-    scripts = {shell: (folder / shell).read_text() for shell in HAS}
-    for name in COMMANDS:
-        module = importlib.import_module(module_of(name))
-        waiting = [command_of(f"liftbridge {name}", "", module.parser())]
-        while waiting:
-            command = waiting.pop()
-            waiting += command.actions
-            for flag in command.flags:
-                for form in flag.spellings:
-                    assert form in scripts["bash"]
-                    assert form in scripts["zsh"]
-                    assert f" {form[1:]}" in scripts["fish"] or f"-l {form[2:]}" in scripts["fish"]

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from typing import Any, NoReturn, TypeVar
 
+from liftbridge.cli import COMPLETING
 from liftbridge.util.printable import printable
 
 USAGE = 2
@@ -35,7 +36,8 @@ class CommandParser(argparse.ArgumentParser):
     def __init__(self, *args: Any, **options: Any) -> None:
         formatter = options.get("formatter_class", argparse.HelpFormatter)
         options["formatter_class"] = partial(formatter, width=_help_width())
-        super().__init__(*args, allow_abbrev=False, **options)
+        options["allow_abbrev"] = False
+        super().__init__(*args, **options)
 
     def add_subparsers(self, **options: Any) -> Any:
         """Add subcommands, with the aliases in `SHORT_ACTIONS`."""
@@ -47,7 +49,8 @@ class CommandParser(argparse.ArgumentParser):
     ) -> tuple[argparse.Namespace, list[str]]:
         """Parse the arguments, accepting flags before, between and after positional arguments."""
         given = sys.argv[1:] if args is None else list(args)
-        if self._subparsers is None:
+        # Completion has to see the words in the order in which they were typed.
+        if self._subparsers is None and COMPLETING not in os.environ:
             given = self._flags_first(given)
         options, unknown = super().parse_known_args(given, namespace)
         # A command without positional arguments leaves the `--` over, which the user may not have typed.

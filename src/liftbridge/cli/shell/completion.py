@@ -1,21 +1,32 @@
-"""`liftbridge completion`: prints a completion script for bash, zsh or fish.
+"""`liftbridge completion`, and the answer to each Tab of the shell. Both come from argcomplete.
 
-The script is generated from the commands' parsers, so it always covers every action, flag and choice. It runs
-`liftbridge` to list the names of streams, servers and contexts. These names are untrusted, so every script
-treats them as data and quotes them.
+The script that the command prints runs `liftbridge` with the variable `COMPLETING` set. argcomplete then
+reads the line from the environment, and finds the next words in the parsers of the commands.
+
+Invariant: the names of streams, servers and contexts are untrusted, so the shell never evaluates them.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator, Mapping, Sequence
+import importlib
+import os
+import subprocess
+import sys
 
-from liftbridge.cli.commands import SHELLS
-from liftbridge.cli.common.parsing import SHORT_ACTIONS, CommandParser
-from liftbridge.cli.shell import completion_scripts as scripts
-from liftbridge.cli.shell.completion_scripts import CommandCompletionSpec, FlagCompletionSpec
+from liftbridge.cli import COMPLETING
+from liftbridge.cli.commands import COMMANDS, SHELLS, SHORT_COMMANDS, module_of
+from liftbridge.cli.common.output import CommandOutput
+from liftbridge.cli.common.parsing import CommandParser
+from liftbridge.cli.common.session import run_local
+from liftbridge.cli.flags import spellings
 
-PROGRAM = "liftbridge"
+# The commands that list names to complete. The timeout keeps an unreachable server from blocking the shell.
+_NAME_COMMANDS = {
+    "stream": ("stream", "list", "--timeout", "2"),
+    "context": ("context", "list"),
+    "broker": ("cluster", "brokers", "--timeout", "2"),
+}
 
 _EPILOG = """to install it:
   bash   liftbridge completion bash > ~/.local/share/bash-completion/completions/liftbridge
@@ -32,76 +43,57 @@ def parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     top.add_argument("shell", choices=SHELLS, help="the shell to generate the script for")
+    top.set_defaults(run=_run, json=False)
     return top
 
 
-def script(
-    shell: str,
-    parsers: Mapping[str, tuple[argparse.ArgumentParser, str]],
-    flags: list[FlagCompletionSpec],
-    short: Mapping[str, Sequence[str]],
-) -> str:
-    """Generate the completion script for one of `SHELLS`.
+def _run(options: argparse.Namespace) -> int:
+    from argcomplete.shell_integration import shellcode
 
-    `parsers` has the parser and summary of each command, `flags` are the server's flags, and `short` maps
-    each alias to its command and action.
-    """
-    root = CommandCompletionSpec(PROGRAM, "", flags=flags)
-    root.actions = [command_of(f"{PROGRAM} {name}", text, parsed) for name, (parsed, text) in parsers.items()]
-    text = "start a server; the same as without a command"
-    root.actions.append(CommandCompletionSpec(f"{PROGRAM} server", text, flags=flags))
-    for name, words in short.items():
-        parser, text = parsers[words[0]]
-        for word in words[1:]:
-            kind = argparse._SubParsersAction
-            (actions,) = (action for action in parser._actions if isinstance(action, kind))
-            parser = actions.choices[word]
-            text = _texts(actions)[word]
-        root.actions.append(command_of(f"{PROGRAM} {name}", text, parser))
-    makers = {"bash": scripts.bash, "zsh": scripts.zsh, "fish": scripts.fish}
-    return makers[shell](list(_walk(root)))
+    script = shellcode(["liftbridge"], shell=options.shell)
+    return run_local(options, lambda: CommandOutput(as_json=False).write(script.encode()))
 
 
-def _walk(command: CommandCompletionSpec) -> Iterator[CommandCompletionSpec]:
-    yield command
-    for action in command.actions:
-        yield from _walk(action)
+def complete_line() -> None:
+    """Give the shell the words that complete its line, and end the process."""
+    import argcomplete
+
+    top = argparse.ArgumentParser(add_help=False)
+    commands = top.add_subparsers()
+    for each in (top, commands.add_parser("server", help="start a server", add_help=False)):
+        for forms, text, takes_value in spellings():
+            each.add_argument(*forms, help=text, action="store" if takes_value else "store_true")
+    typed = os.environ["COMP_LINE"].split()[1:2]
+    for name, (command, *actions) in ({name: (name,) for name in COMMANDS} | SHORT_COMMANDS).items():
+        # Importing the parsers of all commands would make each Tab several times slower.
+        parents = [_parser_of(command, actions)] if name in typed else []
+        text = " ".join([command, *actions]) if actions else COMMANDS[command][1]
+        commands.add_parser(name, help=text, parents=parents, add_help=False)
+    # argcomplete accepts any function as a completer, although it is annotated with a class.
+    argcomplete.autocomplete(top, always_complete_options=False, default_completer=_values)  # type: ignore[arg-type]
 
 
-def command_of(path: str, text: str, parsed: argparse.ArgumentParser) -> CommandCompletionSpec:
-    """Describe the actions, flags and arguments that a parser accepts."""
-    command = CommandCompletionSpec(path, text)
-    for action in parsed._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            texts = _texts(action)
-            command.actions = [
-                command_of(f"{path} {name}", texts.get(name, ""), inner)
-                for name, inner in action.choices.items()
-            ]
-        elif action.option_strings:
-            if action.help is not argparse.SUPPRESS:
-                command.flags.append(_flag(action))
-        else:
-            command.takes.append(_takes(action))
-            command.choices += tuple(map(str, action.choices or ()))
-    return command
+def _parser_of(command: str, actions: list[str]) -> argparse.ArgumentParser:
+    found: argparse.ArgumentParser = importlib.import_module(module_of(command)).parser()
+    for name in actions:
+        (choices,) = (each.choices for each in found._actions if isinstance(each, argparse._SubParsersAction))
+        found = choices[name]
+    return found
 
 
-def _texts(actions: argparse._SubParsersAction[argparse.ArgumentParser]) -> dict[str, str]:
-    """Return the help text of each action of a command, by name and by alias."""
-    texts = {choice.dest: choice.help or "" for choice in actions._choices_actions}
-    return texts | {short: texts[name] for name, short in SHORT_ACTIONS.items() if name in texts}
+def _values(prefix: str, action: argparse.Action, **_: object) -> list[str]:
+    """Return the values of an argument, according to what `completes` has declared for it."""
+    from argcomplete.completers import FilesCompleter
 
-
-def _flag(action: argparse.Action) -> FlagCompletionSpec:
-    none = action.nargs == 0
-    text = (action.help or "").split(";")[0]
-    takes = "" if none else _takes(action)
-    return FlagCompletionSpec(
-        tuple(action.option_strings), text, takes, tuple(map(str, action.choices or ()))
+    kind = getattr(action, "completes", "")
+    if kind not in _NAME_COMMANDS:
+        return list(FilesCompleter()(prefix)) if kind == "file" else []
+    listed = subprocess.run(
+        [sys.argv[0], *_NAME_COMMANDS[kind]],
+        env={name: value for name, value in os.environ.items() if name != COMPLETING},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
     )
-
-
-def _takes(action: argparse.Action) -> str:
-    kind: str = getattr(action, "completes", "")
-    return "choices" if action.choices else kind or "any"
+    return [line.partition("\t")[0] for line in listed.stdout.splitlines()]
