@@ -10,6 +10,7 @@ from virtual_cluster.calls import (
     all_values,
     create,
     described,
+    isr,
     own_values,
     reassign,
     rpc,
@@ -23,6 +24,7 @@ from virtual_cluster.offline_commands import accept_loss
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
     choose_leader,
+    create_on,
     failure_of,
     files_with,
     flip_bit,
@@ -35,6 +37,7 @@ from virtual_cluster.servers import (
     stop,
     wait_isr,
     wait_log,
+    wait_state,
 )
 from virtual_cluster.steps import STREAM, prepare, wait_healthy
 
@@ -90,6 +93,57 @@ async def test_leader_has_all_messages_after_a_common_start(cluster, loss):
     assert await values(await leader(cluster), len(VALUES)) == VALUES
     await wait_isr(cluster)
     assert await own_values("s1", len(VALUES)) == VALUES
+
+
+@scenario
+async def test_longest_log_leads_if_no_replica_knows_of_a_loss(cluster):
+    """The servers die before their manifests mention the messages, and no write-ahead log has a copy."""
+    await form_quiet(cluster, {"streams.write.ahead.bytes": 0})
+    await create_on(cluster, "s1", "s2", "s3")
+    await send_all("s1", VALUES)
+    cluster.kill(*cluster.names)
+    cut_log(cluster, "s1", unnoticed=True)
+    await start(cluster, *cluster.names)
+    assert await leader(cluster) != "s1"
+    assert await values(await leader(cluster), len(VALUES)) == VALUES
+
+
+@pytest.mark.parametrize("loss", ["power", "disk"])
+@scenario
+async def test_replica_that_may_have_lost_messages_waits_for_the_one_that_has_them(cluster, loss):
+    await form_quiet(cluster, size=5)
+    await create_on(cluster, "s4", "s5", minIsr={"value": 2}, syncPolicy="never")
+    await send_all("s4", VALUES)
+    cluster.kill("s5")
+    cluster.kill("s4", power_lost=True)
+    if loss == "disk":
+        shutil.rmtree(cluster.directories["s4"])
+    await wait_state("s1", "s5", "FENCED")
+    await start(cluster, "s4")
+    await trio.sleep(8)  # longer than an election waits for absent replicas
+    assert not (await described("s1")).leader
+    await start(cluster, "s5")
+    assert await values(await leader(cluster), len(VALUES)) == VALUES
+
+
+@scenario
+async def test_replica_claims_only_what_it_has_while_it_is_refilled(cluster):
+    """Its leader still knows how long its log was before the disk was lost (J-11, J-15)."""
+    await form_quiet(cluster)
+    await create_on(cluster, "s1", "s2", "s3")
+    for value in VALUES:
+        await send("s1", value.ljust(15_000))
+    cluster.kill("s3")
+    shutil.rmtree(cluster.directories["s3"])
+    await wait_isr(cluster, "s1", "s2")
+    cluster.network.link("s1", ["s3"], 0.01, 500_000)
+    await start(cluster, "s3")
+    with trio.fail_after(30):
+        while "s3" not in await isr("s1"):
+            own = await described("s3")
+            assert own.highWatermark <= own.newestOffset, "s3 calls a message committed that it lacks"
+            await trio.sleep(0.2)
+    assert (await described("s3")).newestOffset == len(VALUES) - 1, "s3 is in sync without all messages"
 
 
 @scenario

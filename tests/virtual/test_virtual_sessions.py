@@ -5,7 +5,6 @@ from virtual_cluster.calls import (
     create,
     described,
     poll,
-    reassign,
     refused,
     rpc,
     send,
@@ -15,7 +14,7 @@ from virtual_cluster.calls import (
 )
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import (
-    choose_leader,
+    create_on,
     form_quiet,
     leader,
     log_of,
@@ -37,13 +36,6 @@ TIMEOUT_KEY = "clustering.session.timeout"
 
 def test_lease_ends_before_the_shortest_session():
     assert FailureDetectionTimeouts(session=60).lease < MIN_SESSION_SECONDS
-
-
-async def create_on(cluster, *replicas, **fields):
-    """Create the stream with these replicas, of which the first leads."""
-    await create("s1", replicationFactor=len(replicas), **fields)
-    await reassign("s1", replicas)
-    await choose_leader(cluster, replicas[0])
 
 
 @scenario

@@ -13,10 +13,12 @@ from liftbridge.core.replication.follower import (
     AppendBatchesAction,
     BatchRejectReason,
     FailReplicaAction,
+    FollowerStateMachine,
     ResetLogAction,
     RestartSessionAction,
     TruncateLogAction,
     WaitForMetadataAction,
+    sessions_of,
 )
 from liftbridge.core.replication.messages import (
     NEVER,
@@ -77,6 +79,18 @@ def test_data_of_another_session_or_epoch_changes_nothing(changes):
     machine = follower(log_of((2, 6)))
     assert machine.receive(data((6, 7, EPOCH), high_watermark=4, **changes)) is NOTHING
     assert machine.high_watermark == -1
+
+
+def test_data_for_the_previous_run_of_a_broker_changes_nothing():
+    previous, current = (
+        FollowerStateMachine(
+            "b", epoch, partition(), log_of((2, 6)), high_watermark=-1, sessions=sessions_of(epoch)
+        )
+        for epoch in (7, 8)
+    )
+    old_session, session = previous.begin().session, current.begin().session
+    assert current.receive(data((6, 7, EPOCH), session=old_session)) is NOTHING
+    assert current.receive(data((6, 7, EPOCH), session=session)) == AppendBatchesAction(1)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,18 @@ from pathlib import Path
 import trio
 
 from liftbridge.proto import cluster_pb2
-from virtual_cluster.calls import TIMEOUT, broker_states, described, isr, poll, poll_for, rpc, status
+from virtual_cluster.calls import (
+    TIMEOUT,
+    broker_states,
+    create,
+    described,
+    isr,
+    poll,
+    poll_for,
+    reassign,
+    rpc,
+    status,
+)
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.steps import STREAM, wait_healthy, within
 from virtual_cluster.world import world
@@ -126,6 +137,13 @@ async def leader(cluster: Cluster, stream: str = STREAM, partition: int = 0) -> 
 async def choose_leader(cluster: Cluster, name: str, stream: str = STREAM) -> None:
     await rpc(name, "ElectLeaders", stream=stream, leader=name)
     await poll_for(name, lambda: leader(cluster, stream))
+
+
+async def create_on(cluster: Cluster, *replicas: str, **fields: object) -> None:
+    """Create the stream with these replicas, of which the first leads."""
+    await create("s1", replicationFactor=len(replicas), **fields)
+    await reassign("s1", replicas)
+    await choose_leader(cluster, replicas[0])
 
 
 async def wait_isr(cluster: Cluster, *names: str, stream: str = STREAM, partition: int = 0) -> None:
