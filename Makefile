@@ -130,7 +130,7 @@ search: $(VENV)/.test
 	  $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only '$(ONLY)') $(if $(FAILURES),--failures $(FAILURES))
 
 planted-bugs: $(VENV)/.test
-	tests/python tests/planted/hunt.py --minutes $(MINUTES) --workers $(WORKERS) $(BUGS)
+	tests/python tests/planted/hunt.py --minutes $(MINUTES) --workers $(WORKERS) $(if $(SEARCH),--search) $(BUGS)
 
 # Each kind is a program in tests/system/chaos, whose --help has its options and their defaults.
 CHAOS_cluster = chaos $(if $(SERVERS),--servers $(SERVERS)) $(if $(PROFILE),--profile $(PROFILE))

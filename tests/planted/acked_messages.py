@@ -14,6 +14,7 @@ ACKED_MESSAGES = (
                 "True",
             )
         ],
+        run="test_virtual_acked.py::test_live_leader_hands_over_what_it_has_acked cause=nats-refused",
     ),
     Bug(
         "registration-replaces-leader",

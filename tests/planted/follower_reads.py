@@ -1,4 +1,4 @@
-"""Bugs in reads from followers. No test is named for them, because the search must notice them."""
+"""Bugs in reads from followers."""
 
 from planted_bug import Bug, Edit
 
@@ -14,6 +14,7 @@ FOLLOWER_READS = (
                 "            limit = log.next_offset\n",
             )
         ],
+        run="test_virtual_follower_reads.py::test_member_gets_no_uncommitted_message_of_its_follower",
     ),
     Bug(
         "follower-sends-past-the-high-watermark",
@@ -26,5 +27,6 @@ FOLLOWER_READS = (
                 "            limit = (<object> replica_log).log.next_offset\n",
             )
         ],
+        run="test_virtual_follower_reads.py::test_member_gets_no_uncommitted_message_of_its_follower",
     ),
 )

@@ -1,4 +1,4 @@
-"""Bugs in keyed streams. No test is named for them, because the search must notice them."""
+"""Bugs in keyed streams."""
 
 from planted_bug import Bug, Edit
 
@@ -12,8 +12,15 @@ KEYED_STREAMS = (
                 "            PLANTED or envelope.append.after == newest[0] or (",
             )
         ],
+        run="test_virtual_keyed_streams.py::"
+        "test_index_forgets_an_append_that_was_truncated segment_bytes=1000000",
     ),
-    Bug("index-kept-at-a-truncation", [Edit("log/truncation.py", "keys.undo(offset)", "pass")]),
+    Bug(
+        "index-kept-at-a-truncation",
+        [Edit("log/truncation.py", "keys.undo(offset)", "pass")],
+        run="test_virtual_keyed_streams.py::"
+        "test_index_forgets_an_append_that_was_truncated segment_bytes=1000000",
+    ),
     Bug(
         "first-change-missing-after-the-current-values",
         [
@@ -22,6 +29,10 @@ KEYED_STREAMS = (
                 "changes(caught_up, None)",
                 "changes(caught_up + 1, None)",
             )
+        ],
+        [
+            "tests/system/server/test_server_keys.py::"
+            "test_latest_per_key_has_the_current_values_and_then_the_changes"
         ],
     ),
 )

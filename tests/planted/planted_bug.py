@@ -53,11 +53,18 @@ class Edit(NamedTuple):
 
 @dataclass(frozen=True)
 class Bug:
-    """`tests` are the pytest ids of which one must fail. Without any, the virtual search must fail."""
+    """A bug, and what has to find it. With neither `tests` nor `run`, the virtual search has to.
+
+    Attributes:
+        tests: pytest ids, of which one must fail.
+        run: the arguments of tests/virtual/run.py for a run that must fail. Unlike a pytest id, they can
+            name any case and seed of the search.
+    """
 
     name: str
     edits: Sequence[Edit]
     tests: Sequence[str] = ()
+    run: str = ""
 
     @property
     def _switch(self) -> str:

@@ -41,7 +41,8 @@ REPEATED_MESSAGES = (
             )
         ],
         [
-            "tests/system/clustering/test_direct_publishing.py::test_next_leader_drops_the_copies_of_the_last_one"
+            "tests/system/clustering/test_direct_publishing.py::"
+            "test_next_leader_drops_the_copies_of_the_last_one"
         ],
     ),
     Bug(

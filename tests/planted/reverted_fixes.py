@@ -1,8 +1,8 @@
 """Bugs that bring back how servers once failed when they were stale, cut off or stuck.
 
-They measure the search: the matrix or a random run must find each. Four name a test instead. Heartbeats
-matter behind a proxy, which the virtual cluster lacks, the two false refusals need a NATS publisher that
-reads every ack, and a flush is long only without the write-ahead log.
+They also measure the search, whose matrix or random runs must find each bug that names a `run`. It cannot
+find the others. Heartbeats matter behind a proxy, which the virtual cluster lacks, the two false refusals
+need a NATS publisher that reads every ack, and a flush is long only without the write-ahead log.
 
 Where a fix has added several guards against one fault, the bug removes them all.
 """
@@ -47,6 +47,7 @@ REVERTED_FIXES = (
                 "replicator._broker_epoch() != 0",
             ),
         ],
+        run="test_virtual_stale_metadata.py::test_restarted_server_does_not_follow_deposed_leader",
     ),
     Bug(
         "retention-with-stale-setting",
@@ -57,14 +58,20 @@ REVERTED_FIXES = (
                 "is not None:\n            pass",
             )
         ],
+        run="test_virtual_stale_metadata.py::"
+        "test_woken_server_does_not_apply_outdated_setting setting=retention role=leader",
     ),
     Bug(
         "compaction-with-stale-setting",
         [Edit(_CLEANER, "try:\n            await self._wait_current()", "try:")],
+        run="test_virtual_stale_metadata.py::"
+        "test_woken_server_does_not_apply_outdated_setting setting=compaction role=leader",
     ),
     Bug(
         "erasure-with-stale-metadata",
         [Edit("broker/partitions/maintenance/eraser.py", "await self._wait_current()", "pass")],
+        run="test_virtual_stale_metadata.py::"
+        "test_restarted_server_postpones_what_its_snapshot_asks_for 'step=erased messages are removed'",
     ),
     Bug(
         "moved-replica-deleted-with-stale-metadata",
@@ -78,14 +85,19 @@ REVERTED_FIXES = (
                 "pass  # before",
             ),
         ],
+        run="test_virtual_stale_metadata.py::test_lagging_server_keeps_replica_that_has_returned",
     ),
     Bug(
         "damaged-log-deleted-with-stale-metadata",
         [Edit("broker/partitions/lifecycle.py", "await self._wait_current()", "pass")],
+        run="test_virtual_stale_metadata.py::"
+        "test_restarted_server_postpones_what_its_snapshot_asks_for 'step=its log is deleted'",
     ),
     # A server that is stuck, impaired or cut off stops serving.
     Bug(
-        "stuck-disk-keeps-serving", [Edit(_FITNESS, "seconds >= self._cluster.timeouts.stuck_disk", "False")]
+        "stuck-disk-keeps-serving",
+        [Edit(_FITNESS, "seconds >= self._cluster.timeouts.stuck_disk", "False")],
+        run="test_virtual_disk_faults.py::test_acks_resume_when_syncs_hang whose=leader leader=other",
     ),
     Bug(
         "slow-disk-counts-as-stuck",
@@ -95,6 +107,7 @@ REVERTED_FIXES = (
     Bug(
         "leader-without-nats-keeps-leading",
         [Edit("core/metadata/health.py", "if not own.has_nats:", "if False:")],
+        run="test_virtual_nats_loss.py::test_leader_without_nats_hands_over leader=other how=refused",
     ),
     Bug(
         "cut-off-server-keeps-subscriptions",
@@ -105,14 +118,18 @@ REVERTED_FIXES = (
                 "if True:",
             )
         ],
+        run="test_virtual_cut_off.py::"
+        "test_subscription_ends_with_unavailable reader=of-leader leader=controller nats=kept",
     ),
     Bug(
         "cut-off-server-serves-groups",
         [Edit("broker/stream_info/lookup.py", "if self._health.cut_off is not None:", "if False:")],
+        run="test_virtual_cut_off.py::test_calls_of_group_member_end_with_unavailable",
     ),
     Bug(
         "health-disagrees-with-readiness",
         [Edit("broker/connections/service.py", "lambda: not services.unready()", "lambda: services.serving")],
+        run="test_virtual_nats_loss.py::test_grpc_health_agrees_with_readiness lost=majority",
     ),
     Bug(
         "broken-connection-stays-in-queue-group",
@@ -123,10 +140,14 @@ REVERTED_FIXES = (
                 "pass",
             )
         ],
+        run="test_virtual_shared_subjects.py::"
+        "test_broken_connection_gets_no_share_of_the_messages how=forgotten",
     ),
     Bug(
         "publishes-wait-for-silent-nats",
         [Edit("broker/failover/service.py", "self._publishes.close_if_silent()", "pass")],
+        run="test_virtual_nats_loss.py::"
+        "test_publishers_get_an_error_at_a_server_whose_nats_is_silent lost=nats",
     ),
     # Definite answers are true.
     Bug(
@@ -138,6 +159,7 @@ REVERTED_FIXES = (
                 "        if True:\n",
             )
         ],
+        run="test_virtual_cut_off.py::test_deposed_leader_gives_no_old_answer leader=other fault=pause",
     ),
     Bug(
         "deposed-leader-refuses",
@@ -147,6 +169,7 @@ REVERTED_FIXES = (
     Bug(
         "deposed-leader-describes-queue",
         [Edit("broker/queues/admin.py", "await confirm_leader(partition)", "pass")],
+        run="test_virtual_queue_failovers.py::test_deposed_leader_does_not_describe_its_old_state",
     ),
     Bug(
         "failed-sync-is-a-refusal",
@@ -168,6 +191,7 @@ REVERTED_FIXES = (
                 "if False:",
             )
         ],
+        run="test_virtual_stale_metadata.py::test_lagging_server_does_not_deny_that_a_new_stream_exists",
     ),
     # Silence is noticed.
     Bug(
@@ -178,5 +202,6 @@ REVERTED_FIXES = (
     Bug(
         "silent-source-shows-no-lag",
         [Edit("broker/partitions/replica/mirror_progress.py", "(lag or is_recent)", "True")],
+        run="test_virtual_mirrors.py::test_mirror_of_a_silent_source_does_not_show_a_lag_of_zero",
     ),
 )

@@ -15,6 +15,7 @@ def test_bug_can_be_planted(name):
             ast.parse(changed)
         else:
             assert "PLANTED" in edit.new, "the edit would also apply while other bugs are hunted"
-    for test in BUGS[name].tests:
+    scenario = [f"tests/virtual/{test}" for test in BUGS[name].run.split()[:1]]
+    for test in (*BUGS[name].tests, *scenario):
         file, _, function = test.partition("::")
         assert f"def {function}" in (ROOT / file).read_text()
