@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 
+import frozen
 import pytest
 import released
 from calls import create, fresh, nullable, publish, read_all
@@ -42,7 +43,6 @@ class Scene:
         since: the start of the period, or None for reads that name only its end.
         data_dir: the directory to read, if that is not the one of `server`.
         times: the timestamp of each message that a complete read returns, by value.
-        backup_environment: selects the release that makes the backups, if that is not this one.
     """
 
     directory: Path
@@ -54,7 +54,6 @@ class Scene:
     until: int = 0
     data_dir: Path | None = None
     times: dict[str, int] = field(default_factory=dict)
-    backup_environment: dict[str, str] = field(default_factory=dict)
 
     def start(self, **settings):
         self.server = self.stack.enter_context(Server(self.directory / "server", CONFIG))
@@ -73,11 +72,7 @@ class Scene:
         for target in targets or (self.file, self.url):
             if target == self.file:
                 Path(target).unlink(missing_ok=True)
-            if self.backup_environment:
-                command = [*COMMAND, "backup", NAME, "-o", target, "--server", self.server.address]
-                subprocess.run(command, env=environment(**self.backup_environment), check=True)
-            else:
-                cli(self.server, "backup", NAME, "-o", target)
+            cli(self.server, "backup", NAME, "-o", target)
 
     def end(self):
         """End the period, and back it up."""
@@ -806,9 +801,11 @@ def test_permission_to_subscribe_is_enough(tmp_path):
             assert [each.cause for each in subscription.uncovered] == ["removed"]
 
 
-def test_late_commits_are_found_in_the_backups_of_an_older_release(scene):
+def test_late_commits_are_found_in_the_backups_of_an_older_release(scene, s3):
     """Those have no inventory, so only the offsets of later backups show that one was short."""
-    scene.backup_environment = released.environment(released.RELEASES["0.8.0"])
-    commit_and_back_up(scene, back_up_uncommitted(scene))
+    expected = frozen.unpack("0.8.0", "late-commits", scene.directory)
+    frozen.upload(s3, scene.url, scene.directory)
+    scene.since, scene.until, scene.times = expected["since"], expected["until"], expected["times"]
+    scene.server = scene.stack.enter_context(Server(scene.directory / "server", CONFIG))
     for reader in (read_table, restore):
         check(scene, reader(scene.url, scene), None)

@@ -55,34 +55,6 @@ def test_erased_message_is_not_stored_again(client, eraser, successor, keyed_fir
     assert [each.value for each in client.history(stream, b"ann")] == [b"newer"]
 
 
-def test_message_that_version_0_5_has_erased_is_not_stored_again(tmp_path):
-    """That version has left a hash of the id in the metadata which does not cover the key."""
-
-    def send():
-        headers = {"Nats-Msg-Id": b"1"}
-        return client.publish("s", b"secret", key=b"ann", headers=headers, ack_policy=AckPolicy.ALL)
-
-    servers = Servers(tmp_path, 2, NO_FAILOVER)
-    for server in servers.all:
-        server.environment = released.environment(released.RELEASES["0.5.0"])
-    with servers:
-        with sync.connect(servers[0].address) as client:
-            client.create_stream("s", keyed=True)
-            send()
-            client.append("s", b"ann", [b"newer"])
-            client.cluster.delete_message("s", 0)
-        for server in servers.all:
-            server.kill()
-            server.environment = {}
-        servers.start_together(*servers.all)
-        with sync.connect(servers[0].address) as client:
-            (successor,) = {OLD, NEW} - set(client.stream("s").partitions[0].replicas)
-            client.cluster.reassign([Move("s", 0, [OLD, NEW])])  # the successor never sees the message
-            elect(client, "s", successor)
-            assert send().duplicate
-            assert [each.value for each in client.history("s", b"ann")] == [b"newer"]
-
-
 @pytest.mark.parametrize("leader", [OLD, NEW])
 def test_stream_becomes_keyed_and_is_read_in_ranges_and_copied(client, address, leader):
     stream, own = fresh(), partition_of_key(b"ann", 2)

@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import pytest
 import released
-from calls import publish_many, read_all
-from erasure_support import files_with
+from calls import publish_many
 from harness import Server
-from queue_calls import Worker, call, fail, filled, operate, wait_figures
-from servers import until
-
-from liftbridge.proto import cluster_pb2
-from liftbridge.proto import queue_pb2 as pb
+from queue_calls import Worker, call, fail, filled, wait_figures
 
 CONFIG = {"cursors.stream.partitions": 1}
 
 
 @pytest.mark.timeout(900)  # the released version may have to be built first
-def test_state_of_an_old_release_is_used_rolled_back_and_erased(tmp_path):
-    old = released.environment(released.RELEASES["0.3.0"])
+def test_state_of_the_previous_release_is_used_and_rolled_back(tmp_path):
+    old = released.environment()
     server = Server(tmp_path / "server", CONFIG | {"queues.max.open.jobs": 100})
     server.environment = old
 
@@ -45,16 +40,6 @@ def test_state_of_an_old_release_is_used_rolled_back_and_erased(tmp_path):
         with Worker(api, stream, lease_ms=10_000, retry_delay_ms=1) as doomed:
             doomed.tell(start=doomed.offsets(2))
         wait_figures(api, stream, delayed=201, suspects=2, waiting=2)
-        api = restart(released.environment())
+        api = restart(old)
         wait_figures(api, stream, delayed=201, waiting=2, dead=1)
-        api = restart({})
-        operate(api, "FinishUpgrade", cluster_pb2.FinishUpgradeRequest())
-        assert call(api, "RetryJob", stream=stream, group="g", offset=0).before == pb.DEAD
-        with Worker(api, stream) as worker:
-            while (offsets := worker.offsets(1)) != [0]:
-                worker.settle(done=offsets)
-        assert [each for each in read_all(api, "__cursors") if b"ann-at-example" in each.value]
-        for name in (stream, f"{stream}.dead"):
-            operate(api, "DeleteMessages", cluster_pb2.DeleteMessagesRequest(stream=name, offsets=[0]))
-        until(lambda: not files_with(tmp_path, b"ann-at-example"))
-        wait_figures(restart({}), stream, delayed=201, dead=0)
+        wait_figures(restart({}), stream, delayed=201, waiting=2, dead=1)

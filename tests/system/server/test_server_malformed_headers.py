@@ -3,45 +3,31 @@
 from __future__ import annotations
 
 import json
-import time
-import uuid
 
+import frozen
 import grpc
 import pytest
-import released
 from calls import NatsClient, create, publish, read, read_all, refused
 from erasure_support import RUN_COMMANDS, command, files_with
 from harness import Server, run_python
+from malformed_headers import (
+    CANONICAL,
+    ENTRIES,
+    OVERLONG_LENGTH,
+    OVERLONG_TAG,
+    VALID,
+    field,
+    key_of,
+    publish_entries,
+)
 from mirroring import wait_copied, write_sources
 from queue_calls import Worker
 from record_batches import as_messages, read_both_ways
 from waiting import TIMEOUT
 
 from liftbridge.client import sync
-from liftbridge.log import BatchBuilder, Log, LogOptions
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.names import ADDED_HEADERS
-
-# Encodings of the header `a: 1`.
-CANONICAL = b"\x0a\x01a\x12\x011"
-OVERLONG_TAG = b"\x8a\x80\x80\x80\x80\x00\x01a\x12\x011"
-OVERLONG_LENGTH = b"\x0a\x01a\x12\x81\x80\x80\x80\x80\x001"
-VALID = [b"\x12\x011\x0a\x01a", CANONICAL + b"\x18\x01", b"\x0a\x01a\x1b\x0a\x01b\x1c\x12\x011"]
-ENTRIES = [CANONICAL, OVERLONG_TAG, OVERLONG_LENGTH, *VALID, CANONICAL]
-
-
-def field(number, content):
-    return bytes([number << 3 | 2, len(content)]) + content
-
-
-def key_of(entry):
-    return b"neighbour" if entry == CANONICAL else b"faulty-encoder"
-
-
-def publish_entries(api, stream, entries):
-    messages = [field(10, field(1, key_of(each)) + field(2, b"v") + field(5, each)) for each in entries]
-    request = field(3, stream.encode()) + b"".join(messages)
-    list(api.channel.stream_stream("/proto.API/PublishBatches")(iter([request]), timeout=TIMEOUT))
 
 
 def assert_contains(messages, entries=ENTRIES):
@@ -50,37 +36,12 @@ def assert_contains(messages, entries=ENTRIES):
         assert {name: each.headers[name] for name in each.headers if name not in ADDED_HEADERS} == {"a": b"1"}
 
 
-def write_entries(server):
-    """Append the records that 0.6.0 makes of the entries to the only log of a stopped server."""
-    (directory,) = server.data_dir.glob("streams/*/0")
-    stream_id = uuid.UUID(directory.parent.name)
-    log = Log.open(directory, stream_id=stream_id, partition=0, options=LogOptions(keyed=True))
-    builder = BatchBuilder()
-    builder.linked = True
-    for entry in ENTRIES:
-        builder.add_record(
-            key=key_of(entry), value=b"v", timestamp=time.time_ns(), subject=b"old", headers=field(9, entry)
-        )
-    log.writer.append(builder)
-    log.close()
-
-
-@pytest.fixture(scope="module", params=["written", pytest.param("0.6.0", marks=pytest.mark.long)])
-def server(request, tmp_path_factory):
-    """A server whose keyed stream `old` has all entries in one batch."""
-    is_released = request.param == "0.6.0"
-    environment = released.environment("47171e5") if is_released else {}
-    with Server(tmp_path_factory.mktemp("server"), environment=environment) as running:
-        command(running, "stream", "create", "old", "--subject", "old", "--keyed")
-        if is_released:
-            publish_entries(running.api(), "old", ENTRIES)
-        running.stop()
-        if not is_released:
-            write_entries(running)
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    """A server whose keyed stream `old` has all entries in one batch, and `valid` the valid ones."""
+    with frozen.FrozenServer(tmp_path_factory.mktemp("server"), "0.6.0", "malformed-headers") as running:
         assert files_with(running, OVERLONG_TAG)
-        running.environment = {}
-        running.config["cursors.stream.partitions"] = 1
-        yield running.start()
+        yield running
         assert "Traceback" not in running.log
 
 
@@ -115,7 +76,8 @@ def test_stored_messages_are_readable_and_erasable(server, tmp_path):
         assert_contains(list(client.history("old", b"faulty-encoder")), ENTRIES[1:-1])
         assert client.latest("old", key=b"faulty-encoder", headers={"a": b"1"}).offset == len(ENTRIES) - 2
         assert client.cluster.delete_message("old", 2).complete
-    command(server, "stream", "erase-key", "old", "faulty-encoder", "--yes")
+    for stream in "old", "valid":
+        command(server, "stream", "erase-key", stream, "faulty-encoder", "--yes")
     assert_contains(read_all(api, "old"), [CANONICAL] * 2)
     assert not files_with(server, b"faulty-encoder")
 
@@ -142,3 +104,8 @@ def assert_tables(server, folder):
     assert done.status == 0, done.err
     for *_, file in tables:
         assert len((folder / file).read_text().splitlines()) == 1 + len(ENTRIES)
+
+
+def test_backup_of_the_older_release_is_restored(server):
+    command(server, "restore", server.directory / "valid.backup", "--as", "restored", "--subject", "restored")
+    assert_contains(read_all(server.api(), "restored"), VALID)

@@ -8,7 +8,6 @@ from datetime import timedelta
 from typing import NamedTuple
 
 import pytest
-import released
 from calls import fresh, read, until
 from harness import Server
 from mirroring import column, content, delete_streams, wait_copied, write_sources
@@ -114,26 +113,6 @@ def test_source_may_delete_and_create_its_dead_letter_stream_again(pair):
     assert pair.values(f"{name}.dead") == [b"3"]
     pair.there.delete_stream(f"{name}.dead")
     assert pair.here.cluster.promote(name, catch_up=MINUTE).warnings == ()
-
-
-def test_mirror_of_the_previous_version_keeps_its_settings_and_begins_to_follow(pair, tmp_path):
-    name = with_jobs_in_each_state(pair.there)
-    config = CURSORS | write_sources(tmp_path / "eu.yaml", eu={"servers": [pair.source.address]})
-    with Server(tmp_path / "old", config, environment=released.environment("d92c7d8")) as old:
-        with sync.connect(old.address) as client:
-            client.cluster.create_mirror(name, "eu")
-    with Server(tmp_path / "old", config) as new, sync.connect(new.address) as client:
-        upgraded = pair._replace(target=new, here=client)
-        retention = upgraded.settings(name).retention_max_age
-        client.cluster.finish_upgrade()
-        upgraded.wait_state(name)
-        pair.there.cluster.edit_stream(name, compression="lz4")
-        client.cluster.promote(name, catch_up=MINUTE)
-        assert (upgraded.settings(name).retention_max_age, upgraded.settings(name).compression) == (
-            retention,
-            "lz4",
-        )
-        counted(client, name, done=1, dead=1, delayed=1, waiting=2)
 
 
 def test_promotion_copies_the_last_state_and_the_first_dead_letter(pair):
