@@ -17,13 +17,10 @@ Exit status: 0 if nothing is worse, 1 if something is, 2 if a workload could not
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import os
-import shutil
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -31,14 +28,10 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-import deployments
-from command import bench
-from deployments import Deployment, Settings
-from real_clients import HERE, ONE, ONE_DEFAULT, PYTHON_LOAD, THREE_DEFAULT, Load, build_go_load, connected
-from tables import machine_line, table
-from throughput import PRODUCER_WINDOW, PRODUCERS
+from deployments import ONE, ONE_DEFAULT, THREE_DEFAULT, Deployment, Settings
+from loads import PRODUCER_WINDOW, PRODUCERS, PYTHON_LOAD, Load, Result, connected, liftbridge_bench
+from runner import HERE, Runner, option_parser, print_table, progress, run, take_turns
 
-from liftbridge.bench import machine
 from liftbridge.bench.common import positive
 from liftbridge.bench.errors import BenchError
 
@@ -52,15 +45,8 @@ AGREEMENT = 0.75
 ROUNDS, MAX_ROUNDS = 3, 9  # each with two turns of each version
 MEMORY = Path("/dev/shm")
 
-
-@dataclass(frozen=True)
-class Turn:
-    rate: float
-    cpu_us: float  # per message
-
-
-Pair = tuple[Turn, Turn]  # neighbouring turns of the other version and of this checkout
-Run = Callable[[], Turn]
+Pair = tuple[Result, Result]  # neighbouring turns of the other version and of this checkout
+Run = Callable[[], Result]
 
 
 @dataclass(frozen=True)
@@ -79,7 +65,7 @@ class Verdict:
 def judge(pairs: Sequence[Pair]) -> Verdict:
     """A figure fails if its median ratio is beyond the limit, and most pairs agree that it is worse."""
     rates = [ours.rate / other.rate for other, ours in pairs]
-    costs = [ours.cpu_us / other.cpu_us for other, ours in pairs]
+    costs = [ours.server_cpu_us / other.server_cpu_us for other, ours in pairs]
     failures = []
     if median(rates) < MIN_RATE_RATIO and sum(ratio < 1 for ratio in rates) >= AGREEMENT * len(pairs):
         failures.append("lower rate")
@@ -90,63 +76,43 @@ def judge(pairs: Sequence[Pair]) -> Verdict:
 
 @dataclass(frozen=True)
 class Workload:
-    """A load whose turn takes about half a second.
-
-    `connect` gets the servers, the number of messages, and the directory with secrets and built programs.
-    """
+    """A load whose turn takes about half a second. `connect` gets the servers and the number of messages."""
 
     name: str
     settings: Settings
     messages: int
-    connect: Callable[[Deployment, int, Path], AbstractContextManager[Run]]
+    connect: Callable[[Runner, Deployment, int], AbstractContextManager[Run]]
 
 
 @contextmanager
-def _bench(arguments: str, servers: Deployment, messages: int, tools: Path) -> Iterator[Run]:
+def _bench(arguments: str, _: Runner, servers: Deployment, messages: int) -> Iterator[Run]:
     """A command of `liftbridge-bench`, for a single server."""
     flags = ["--messages", str(messages), "--repeat", "1", "--nats", servers.nats[0].address]
     flags += ["--server", servers.address, "--server-pid", str(servers.servers[0].pid)]
 
-    def run() -> Turn:
-        report, failed = bench([*arguments.split(), *flags])
-        if report is None or failed:
-            raise BenchError("liftbridge-bench has failed; its error is printed above")
-        (figures,) = report["results"][0]["runs"]
-        return Turn(figures["messages_per_second"], figures["server_cpu_us_per_message"])
+    def turn() -> Result:
+        (figures,) = liftbridge_bench([*arguments.split(), *flags])["results"][0]["runs"]
+        return Result(figures["messages_per_second"], figures["server_cpu_us_per_message"])
 
-    yield run
-
-
-@contextmanager
-def _program(
-    servers: Deployment, command: Sequence[str], load: Load, flags: dict[str, object]
-) -> Iterator[Run]:
-    with connected(servers, command, load, flags | {"replicas": len(servers.servers)}) as measure:
-
-        def run() -> Turn:
-            result = measure()
-            return Turn(result.rate, result.cpu_us - result.nats_cpu_us)
-
-        yield run
+    yield turn
 
 
 def _python_clients(
-    servers: Deployment, messages: int, tools: Path, *, streams: int = 1, secured: bool = False
+    runner: Runner, servers: Deployment, messages: int, *, streams: int = 1, secured: bool = False
 ) -> AbstractContextManager[Run]:
     """Sixteen clients that wait for each ack."""
     load = Load("wait", max(16, messages), clients=16, streams=streams)
-    flags: dict[str, object] = {"secrets": tools} if secured else {}
-    return _program(servers, PYTHON_LOAD, load, flags | {"system": "liftbridge"})
+    return connected(servers, PYTHON_LOAD, load, {"secrets": runner.secrets} if secured else {})
 
 
 def _events(
-    servers: Deployment, messages: int, tools: Path, *, partitions: int, groups: int = 0
+    runner: Runner, servers: Deployment, messages: int, *, partitions: int, groups: int = 0
 ) -> AbstractContextManager[Run]:
     """The keyed pipeline of `throughput.py`, with a reader of all partitions or a member of each group."""
     flags = {"system": "batches", "prefix": f"events-{partitions}-{groups}-", "window": PRODUCER_WINDOW}
     flags |= {"partitions": partitions, "groups": groups}
     load = Load("events", messages, clients=PRODUCERS)
-    return _program(servers, [str(tools / "go_load"), "--delete"], load, flags)
+    return connected(servers, [runner.go_load, "--delete"], load, flags)
 
 
 PIPELINED = "publish --window 16384 --size 256"
@@ -189,40 +155,39 @@ def _one_processor() -> Iterator[None]:
 
 @contextmanager
 def _both_versions(
-    settings: Settings, other: Mapping[str, str], tools: Path
-) -> Iterator[tuple[Deployment, Deployment]]:
+    runner: Runner, settings: Settings, other: Mapping[str, str]
+) -> Iterator[dict[str, Deployment]]:
     """Run the servers of the other version, which has this environment, and those of this checkout."""
     with ExitStack() as stack:
-        parent = tools
+        parent = None
         if settings.servers == 1:
             stack.enter_context(_one_processor())
-            parent = MEMORY if MEMORY.is_dir() else tools
-
-        def start(settings: Settings) -> Deployment:
-            home = stack.enter_context(tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=parent))
-            return stack.enter_context(deployments.liftbridge(settings, Path(home), tools, sys.executable))
-
-        yield start(replace(settings, environment=lambda _: other)), start(settings)
+            parent = MEMORY if MEMORY.is_dir() else None
+        yield {
+            version: stack.enter_context(runner.deploy("liftbridge", each, parent=parent))
+            for version, each in {"theirs": replace(settings, environment=other), "ours": settings}.items()
+        }
 
 
 def run_round(
-    other: Mapping[str, str], tools: Path, workloads: Sequence[Workload]
+    runner: Runner, other: Mapping[str, str], workloads: Sequence[Workload]
 ) -> Iterator[tuple[Workload, list[Pair]]]:
-    """Yield two pairs for each workload. Each version goes first once, so that a trend favours neither."""
+    """Yield two pairs for each workload. Each version goes first once."""
     for settings, group in itertools.groupby(workloads, lambda workload: workload.settings):
-        with _both_versions(settings, other, tools) as versions:
+        with _both_versions(runner, settings, other) as versions:
             for workload in group:
-                print(f"bench-check: {workload.name}", file=sys.stderr, flush=True)
+                progress(f"bench-check: {workload.name}")
+                messages = runner.share(workload.messages)
                 with ExitStack() as stack:
-                    theirs, ours = (
-                        stack.enter_context(workload.connect(servers, workload.messages, tools))
-                        for servers in versions
-                    )
-                    turns = [run() for run in (theirs, ours, ours, theirs)]
-                yield workload, [(turns[0], turns[1]), (turns[3], turns[2])]
+                    runs = {
+                        version: stack.enter_context(workload.connect(runner, servers, messages))
+                        for version, servers in versions.items()
+                    }
+                    turns = take_turns(runs, 2, alternate=True)
+                yield workload, list(zip(turns["theirs"], turns["ours"], strict=True))
 
 
-def measure(
+def run_rounds(
     workloads: Sequence[Workload],
     one_round: Callable[[Sequence[Workload]], Iterator[tuple[Workload, list[Pair]]]],
     rounds: int = ROUNDS,
@@ -244,27 +209,17 @@ def report(results: Mapping[str, Sequence[Pair]], against: str) -> int:
     rows, failed = [], []
     for name, pairs in results.items():
         verdict = judge(pairs)
-        rate, cpu_us = median(ours.rate for _, ours in pairs), median(ours.cpu_us for _, ours in pairs)
+        rate, cpu_us = median(ours.rate for _, ours in pairs), median(ours.server_cpu_us for _, ours in pairs)
         figures = f"{rate:,.0f}", f"{verdict.rate_ratio:.2f}", f"{cpu_us:,.2f}", f"{verdict.cpu_ratio:.2f}"
         outcome = ", ".join(verdict.failures) or ("too noisy to tell" if verdict.looks_worse else "ok")
         rows.append([name, *figures, str(len(pairs)), outcome])
         if verdict.failures:
             failed.append(f"{name} ({outcome})")
     ratio = f"ratio to {against}"
-    print(table(["workload", "messages/s", ratio, "CPU µs per message", ratio, "turns", "verdict"], rows))
+    print_table(["workload", "messages/s", ratio, "CPU µs per message", ratio, "turns", "verdict"], rows)
     if failed:
-        print(f"bench-check: worse than {against}: {'; '.join(failed)}", file=sys.stderr)
+        progress(f"bench-check: worse than {against}: {'; '.join(failed)}")
     return 1 if failed else 0
-
-
-def prepare_tools(workloads: Sequence[Workload], tools: Path) -> None:
-    """Make the secrets and build the load program that these workloads need."""
-    if any(workload.settings.secured for workload in workloads):
-        deployments.make_secrets(tools)
-    if any(workload.settings.servers > 1 for workload in workloads):
-        if shutil.which("go") is None:
-            raise BenchError("the workloads with replicas need Go; install it, or choose others with --only")
-        build_go_load(tools)
 
 
 def _build(commit: str) -> dict[str, str]:
@@ -276,45 +231,31 @@ def _build(commit: str) -> dict[str, str]:
         raise BenchError(
             f"this clone has no commit {commit!r}; check the name, or run `git fetch --unshallow`"
         )
-    print(f"bench-check: building {commit}, which takes minutes the first time", file=sys.stderr, flush=True)
+    progress(f"bench-check: building {commit}, which takes minutes the first time")
     return released.environment(resolved.stdout.strip(), optimized=True)
 
 
-def _parse() -> argparse.Namespace:
-    names = [workload.name for workload in WORKLOADS]
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+def measure(runner: Runner) -> int:
+    options = runner.options
+    if sys.platform != "linux":
+        raise BenchError(
+            "this needs Linux, because other systems do not tell the CPU time of another process"
+        )
+    workloads = list(runner.select({workload.name: workload for workload in WORKLOADS}).values())
+    if any(workload.settings.servers > 1 for workload in workloads):
+        _ = runner.go_load  # if Go is missing, fail before the long build of the other version
+    one_round = partial(run_round, runner, _build(options.against))
+    return report(run_rounds(workloads, one_round, options.rounds, options.most_rounds), options.against)
+
+
+def main() -> int:
+    parser = option_parser(__doc__)
     parser.add_argument("--against", default=released.LATEST, metavar="COMMIT", help="(%(default)s)")
-    parser.add_argument("--only", choices=names, action="append", help="only this workload; repeatable")
     parser.add_argument("--rounds", type=positive, default=ROUNDS, help="of each workload (%(default)s)")
     parser.add_argument(
         "--most-rounds", type=positive, default=MAX_ROUNDS, help="of one that looks worse (%(default)s)"
     )
-    parser.add_argument("--share", type=float, default=1.0, help="of the messages, to try it out (1)")
-    parser.add_argument("--data-dir", type=Path, help="where three servers keep their data (a temporary one)")
-    options = parser.parse_args()
-    if sys.platform != "linux":
-        parser.error("this needs Linux, because other systems do not tell the CPU time of another process")
-    return options
-
-
-def main() -> int:
-    options, facts = _parse(), machine.describe()
-    workloads = [
-        replace(workload, messages=max(1, int(workload.messages * options.share)))
-        for workload in WORKLOADS
-        if not options.only or workload.name in options.only
-    ]
-    try:
-        with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=options.data_dir) as directory:
-            tools = Path(directory).resolve()
-            prepare_tools(workloads, tools)
-            one_round = partial(run_round, _build(options.against), tools)
-            results = measure(workloads, one_round, options.rounds, options.most_rounds)
-    except (BenchError, subprocess.CalledProcessError, SystemExit) as error:  # a failed load program exits
-        print(f"bench-check: {error}", file=sys.stderr)
-        return 2
-    print(machine_line(facts))
-    return report(results, options.against)
+    return run(parser, measure)
 
 
 if __name__ == "__main__":

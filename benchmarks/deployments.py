@@ -1,37 +1,39 @@
-"""The deployments of Liftbridge, JetStream, Kafka and Redis that the scripts measure, on loopback ports.
+"""The deployments of Liftbridge, JetStream and Kafka that the benchmarks measure, on loopback ports.
 
 A secured deployment has TLS to clients, between servers, and by default to NATS. Liftbridge then
 also authorizes each call by a policy, and has quotas that nobody reaches. JetStream has no such checks here.
 
-`liftbridge` uses only released settings and interfaces, so that `check.py` can start earlier versions too.
+`liftbridge` uses only released settings and interfaces, so that `check.py` can start the last release too.
+The servers ignore `LIFTBRIDGE_*` variables, like those of `liftbridge-bench`.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from liftbridge.bench.server import LiftbridgeProcess, failure_of, server_environment
 from liftbridge.bench.server import command as liftbridge_command
+from liftbridge.bench.server import failure_of, server_environment
 from liftbridge.net.nats.embedded import MAX_PENDING_BYTES, find_nats_server
+from liftbridge.util.addresses import split_address
 from liftbridge.util.processes import ChildProcess
 
 START_TIMEOUT = 60.0
-RESTART_TIMEOUT = 600.0  # with thousands of partitions or millions of keys
+RESTART_TIMEOUT = 600.0  # with thousands of partitions
 POLL_INTERVAL = 0.05
 CONFIG = "config.yaml"
-TOPOLOGIES = ("single", "routes", "leaves", "gateways")
 KAFKA_VERSION = "4.4.0"
 KAFKA_POM = f"""\
 <project>
@@ -60,13 +62,11 @@ class Settings:
     """The settings of a deployment.
 
     Attributes:
-        sync: Liftbridge's sync policy. With `always`, Redis syncs each write too.
+        sync: Liftbridge's sync policy.
         others_sync: whether JetStream and Kafka sync each write. By default, they never wait for the disk.
         nats_tls: whether a secured Liftbridge also uses TLS to NATS.
-        topology: with "single", Liftbridge has one NATS server and JetStream only its own. Otherwise each
-            server has or is a NATS server that is linked in this way to a further one, the hub.
         config: further settings of Liftbridge.
-        environment: returns further environment variables for the Liftbridge server in a directory.
+        environment: further environment variables of Liftbridge.
     """
 
     servers: int = 1
@@ -74,23 +74,31 @@ class Settings:
     sync: str = "never"
     others_sync: bool = False
     nats_tls: bool = True
-    topology: str = "single"
     config: Mapping[str, Any] = field(default_factory=dict)
-    environment: Callable[[Path], Mapping[str, str]] | None = None
+    environment: Mapping[str, str] = field(default_factory=dict)
+
+
+# A single server usually embeds NATS, and connects to it without TLS.
+ONE = Settings(nats_tls=False)
+# Liftbridge syncs by default, whereas the others do so only if they are configured to be durable.
+ONE_DEFAULT, THREE_DEFAULT = replace(ONE, sync="always"), Settings(servers=3, sync="always")
+ONE_DURABLE, THREE_DURABLE = (replace(each, others_sync=True) for each in (ONE_DEFAULT, THREE_DEFAULT))
 
 
 class Server(ChildProcess):
     """A server with a fixed port. `health` is the URL that tells when it is ready."""
 
-    def __init__(self, command: list[str], directory: Path, port: int, health: str | None) -> None:
-        super().__init__(command, server_environment(), directory / "log", cwd=directory, own_group=False)
-        self.directory = directory
-        self.port = port
+    def __init__(
+        self, command: list[str], directory: Path, address: str, health: str | None, **environment: str
+    ) -> None:
+        environment = server_environment() | environment
+        super().__init__(command, environment, directory / "log", cwd=directory, own_group=False)
+        self.address = address
         self.health = health
 
-    @property
-    def address(self) -> str:
-        return f"127.0.0.1:{self.port}"
+    def memory_kib(self, figure: str) -> int:
+        """Return a figure of Linux's /proc/PID/status, such as VmRSS."""
+        return int(re.findall(rf"{figure}:\s*(\d+)", Path(f"/proc/{self.pid}/status").read_text())[0])
 
     def wait_ready(self, seconds: float = START_TIMEOUT) -> None:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -98,7 +106,7 @@ class Server(ChildProcess):
         while self.poll() is None and time.monotonic() < deadline:
             with suppress(OSError):
                 if self.health is None:
-                    socket.create_connection(("127.0.0.1", self.port)).close()
+                    socket.create_connection(split_address(self.address)).close()
                 else:
                     opener.open(self.health, timeout=seconds).close()
                 return
@@ -124,22 +132,11 @@ class Deployment:
 
 def make_secrets(directory: Path) -> None:
     """Write a CA, certificates for servers and clients, a token and a policy. This needs openssl."""
-    new = [
-        "openssl",
-        "req",
-        "-x509",
-        "-newkey",
-        "ec",
-        "-pkeyopt",
-        "ec_paramgen_curve:P-256",
-        "-nodes",
-        "-days",
-        "2",
-    ]
+    new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
     signed = "-CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.1"
     for name, more in ("ca", "-addext keyUsage=keyCertSign"), ("server", signed), ("client", signed):
         files = f"-subj /CN={name} -keyout {name}.key -out {name}.pem"
-        subprocess.run([*new, *files.split(), *more.split()], cwd=directory, check=True, capture_output=True)
+        subprocess.run(f"{new} {files} {more}".split(), cwd=directory, check=True, capture_output=True)
     command = [sys.executable, "-m", "liftbridge.cli.main", "token", "create", "client", "--file", "tokens"]
     (directory / "token").write_bytes(
         subprocess.run(command, cwd=directory, check=True, capture_output=True).stdout
@@ -178,55 +175,38 @@ def liftbridge(settings: Settings, directory: Path, secrets: Path, python: str) 
     nats_tls = settings.secured and settings.nats_tls
     if nats_tls:
         config["nats.tls.ca"] = f"{secrets}/ca.pem"
-    count = 1 if settings.topology == "single" else 1 + settings.servers
-    nats_configs = _nats_configs(settings.topology, count, secrets if nats_tls else None, clustered=False)
+    nats_configs = _nats_configs(1, secrets if nats_tls else None)
     with ExitStack() as stack:
         nats, servers = _start_nats(stack, nats_configs, directory), []
         for number in range(settings.servers):
             grpc, http = _free_ports(2)
+            address = f"127.0.0.1:{grpc}"
             own = {
-                "listen": f"127.0.0.1:{grpc}",
+                "listen": address,
                 "host": "127.0.0.1",
                 "port": grpc,
                 "http.listen": f"127.0.0.1:{http}",
                 "clustering.server.id": f"n{number}",
                 "clustering.raft.bootstrap.seed": number == 0,
             }
-            home, url = directory.resolve() / str(number), f"nats://{nats[number % count].address}"
+            home, url = directory.resolve() / str(number), f"nats://{nats[0].address}"
             command = [python, *liftbridge_command(home, settings.sync, url, config | own)[1:]]
-            if settings.environment is not None:
-                command[:0] = "env", *map("=".join, settings.environment(home).items())
-            servers.append(_start(stack, Server(command, home, grpc, f"http://127.0.0.1:{http}/readyz")))
+            health = f"http://127.0.0.1:{http}/readyz"
+            servers.append(_start(stack, Server(command, home, address, health, **settings.environment)))
             servers[-1].wait_ready()
         yield Deployment(servers, nats)
 
 
 @contextmanager
-def standalone(
-    directory: Path, sync: str = "never", config: Mapping[str, Any] | None = None
-) -> Iterator[LiftbridgeProcess]:
-    """Run one Liftbridge server with embedded NATS, like `liftbridge-bench`. `directory` may have data."""
-    server = LiftbridgeProcess(directory.resolve(), sync, more=config)
-    server.start()
-    try:
-        server.wait_ready(RESTART_TIMEOUT)
-        yield server
-    finally:
-        server.kill()
-
-
-@contextmanager
 def jetstream(settings: Settings, directory: Path, secrets: Path) -> Iterator[Deployment]:
     """Run JetStream, with the nats-server program that Liftbridge uses."""
-    count = settings.servers + (settings.topology != "single")
-    configs = _nats_configs(settings.topology, count, secrets if settings.secured else None, clustered=True)
-    for config in configs[: settings.servers]:
+    configs = _nats_configs(settings.servers, secrets if settings.secured else None)
+    for config in configs:
         config["jetstream"] = {"store_dir": "data"}
         if settings.others_sync:
             config["jetstream"]["sync_interval"] = "always"
     with ExitStack() as stack:
-        started = _start_nats(stack, configs, directory)
-        yield Deployment(started[: settings.servers], started[settings.servers :])
+        yield Deployment(_start_nats(stack, configs, directory))
 
 
 @contextmanager
@@ -255,29 +235,12 @@ def kafka(settings: Settings, directory: Path) -> Iterator[Deployment]:
             home = _configure(directory / str(number), "".join(f"{k}={v}\n" for k, v in config.items()))
             storage = ["kafka.tools.StorageTool", "format", "-t", "YmVuY2htYXJrLWthZmthIQ", "-c", CONFIG]
             subprocess.run([*java, *storage], cwd=home, check=True, capture_output=True)
-            servers.append(_start(stack, Server([*java, "kafka.Kafka", CONFIG], home, port, None)))
+            servers.append(
+                _start(stack, Server([*java, "kafka.Kafka", CONFIG], home, f"127.0.0.1:{port}", None))
+            )
         for server in servers:
             server.wait_ready()
         yield Deployment(servers)
-
-
-@contextmanager
-def redis(settings: Settings, directory: Path) -> Iterator[Deployment]:
-    """Run one Redis server with an append-only file, without TLS."""
-    (port,) = _free_ports(1)
-    config = {
-        "bind": "127.0.0.1",
-        "port": port,
-        "save": '""',
-        "appendonly": "yes",
-        "appendfsync": "always" if settings.sync == "always" else "everysec",
-        "auto-aof-rewrite-percentage": 0,
-    }
-    home = _configure(directory, "".join(f"{key} {value}\n" for key, value in config.items()))
-    with ExitStack() as stack:
-        server = _start(stack, Server(["redis-server", CONFIG], home, port, None))
-        server.wait_ready()
-        yield Deployment([server])
 
 
 def _kafka_jars() -> Path:
@@ -293,38 +256,21 @@ def _kafka_jars() -> Path:
     return jars
 
 
-def _nats_configs(
-    topology: str, count: int, secrets: Path | None, *, clustered: bool
-) -> list[dict[str, Any]]:
-    """Configure linked NATS servers. The last one is the hub.
-
-    Behind leaf nodes or gateways, the others form one cluster if `clustered`, and otherwise one each.
-    """
-    addresses = [f"127.0.0.1:{port}" for port in _free_ports(4 * count)]
-    clients, monitors, routes, links = (addresses[first::4] for first in range(4))
-    clusters = ["hub"] * count
-    if topology in ("leaves", "gateways"):
-        clusters[:-1] = ["edge" if clustered else f"edge{number}" for number in range(count - 1)]
+def _nats_configs(count: int, secrets: Path | None) -> list[dict[str, Any]]:
+    """Configure NATS servers, which form a cluster if there are several."""
+    addresses = [f"127.0.0.1:{port}" for port in _free_ports(3 * count)]
+    clients, monitors, routes = (addresses[first::3] for first in range(3))
+    peers = [f"nats://{each}" for each in routes]
     tls = {}
     if secrets is not None:
         files = {"cert_file": "server.pem", "key_file": "server.key", "ca_file": "ca.pem"}
         tls = {"tls": {key: str(secrets / name) for key, name in files.items()}}
-
-    def urls(listeners: list[str], cluster: str) -> list[str]:
-        return [f"nats://{each}" for each, name in zip(listeners, clusters, strict=True) if name == cluster]
-
     configs = []
-    for number, cluster in enumerate(clusters):
-        config: dict[str, Any] = {"listen": clients[number], "http": monitors[number], **tls}
-        config |= {"server_name": f"n{number}", "max_pending": MAX_PENDING_BYTES}
-        if len(peers := urls(routes, cluster)) > 1:
-            config["cluster"] = {"name": cluster, "listen": routes[number], "routes": peers, **tls}
-        if topology == "leaves":
-            remotes = [{"urls": urls(links, "hub")}]
-            config["leafnodes"] = {"listen": links[number]} if cluster == "hub" else {"remotes": remotes}
-        elif topology == "gateways":
-            others = [{"name": name, "urls": urls(links, name)} for name in set(clusters) - {cluster}]
-            config["gateway"] = {"name": cluster, "listen": links[number], "gateways": others}
+    for number in range(count):
+        config: dict[str, Any] = {"server_name": f"n{number}", "max_pending": MAX_PENDING_BYTES, **tls}
+        config |= {"listen": clients[number], "http": monitors[number]}
+        if count > 1:
+            config["cluster"] = {"name": "bench", "listen": routes[number], "routes": peers, **tls}
         configs.append(config)
     return configs
 
@@ -333,8 +279,8 @@ def _start_nats(stack: ExitStack, configs: list[dict[str, Any]], directory: Path
     servers, command = [], [str(find_nats_server()), "-c", CONFIG]
     for number, config in enumerate(configs):
         home = _configure(directory / f"nats{number}", json.dumps(config))
-        port = int(config["listen"].rpartition(":")[2])
-        servers.append(_start(stack, Server(command, home, port, f"http://{config['http']}/healthz")))
+        health = f"http://{config['http']}/healthz"
+        servers.append(_start(stack, Server(command, home, config["listen"], health)))
     for server in servers:
         server.wait_ready()
     return servers

@@ -1,46 +1,33 @@
 """How long a cluster of three servers is without a leader, in several ways to lose one.
 
-    python benchmarks/failover.py [--runs 30] [--partitions 1] [--sync always] [--balanced]
+    python benchmarks/failover.py [--turns 5] [--only controller]
 
-Each run takes one server away and brings it back. The next begins as soon as all replicas are in sync, when
-one server may lead all partitions, or, with `--balanced`, when each leads its share again. What is measured,
-with one message after the other of ack policy ALL, or one stream created after the other, from a client that
-knows all servers:
+Each turn takes one server away and brings it back, and the next begins as soon as all replicas are in sync.
+The servers have their default settings, and the stream has one partition. A client that knows all servers
+sends one message after the other with the ack policy ALL, or creates one stream after the other.
 
-- killed: from `kill -9` of the leader of a partition to the first ack after it,
-- stopped: the longest time between two acks while the leader is told to stop (SIGTERM),
+- leader killed: from `kill -9` of the partition's leader to the first ack after it;
+- leader stopped: the longest time between two acks while the leader shuts down after SIGTERM;
 - controller killed: from `kill -9` of the controller to the first stream created after it.
-
-With many partitions, in streams of 100, "killed" is until the first, the middle and the last of them have
-acked. The servers, NATS and the client share one machine. Times are of the wall clock, in seconds; each is
-told on standard error when it is known. `--idle 30` tells first how busy the servers are for so long while
-nothing happens, of a core.
 """
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import sys
-import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
-from pathlib import Path
 
-import deployments
 import trio
-from deployments import RESTART_TIMEOUT, Deployment, Server, Settings
+from deployments import THREE_DEFAULT, Deployment, Server
+from runner import Runner, option_parser, print_table, run
 
-from liftbridge.bench.cpu import CpuMeter
 from liftbridge.client import AckPolicy, Client, LiftbridgeError, Options, connect
 
-SERVERS = 3
 STREAM = "failover"
-STREAM_PARTITIONS = 100  # of more than that a stream of their own
-ATTEMPT_SECONDS = 0.1  # nobody hears a message while a partition has no leader: so often another one is sent
+ATTEMPT_SECONDS = 0.1  # between two messages, because nobody hears one while there is no leader
 CONNECT_SECONDS = 0.2
-SETTLE_SECONDS = 5.0
 TIMEOUT_SECONDS = 60.0
 
 
@@ -52,32 +39,24 @@ def client_of(cluster: Deployment) -> AbstractAsyncContextManager[Client]:
 
 
 async def leader_of(cluster: Deployment, client: Client) -> Server:
-    """Return the leader of the first partition."""
     while True:
-        found = await client.metadata([name_of(0)])
-        if leader := found.streams[name_of(0)].partitions[0].leader:
+        found = await client.metadata([STREAM])
+        if leader := found.streams[STREAM].partitions[0].leader:
             return cluster.servers[int(leader.removeprefix("n"))]
         await trio.sleep(0.01)
 
 
 async def restart(server: Server) -> None:
     server.start()
-    await trio.to_thread.run_sync(server.wait_ready, RESTART_TIMEOUT, abandon_on_cancel=True)
+    await trio.to_thread.run_sync(server.wait_ready, abandon_on_cancel=True)
 
 
-def name_of(partition: int) -> str:
-    """The stream that a partition belongs to, counted over all of them."""
-    return f"{STREAM}-{partition // STREAM_PARTITIONS}"
-
-
-async def acked(client: Client, partition: int = 0) -> None:
-    """Publish now and again until a message is acked, whichever it is."""
+async def acked(client: Client) -> None:
+    """Publish repeatedly until any of the messages is acked."""
 
     async def attempt() -> None:
         with suppress(LiftbridgeError):
-            await client.publish(
-                name_of(partition), b"x", partition=partition % STREAM_PARTITIONS, ack_policy=AckPolicy.ALL
-            )
+            await client.publish(STREAM, b"x", ack_policy=AckPolicy.ALL)
             nursery.cancel_scope.cancel()
 
     with trio.fail_after(TIMEOUT_SECONDS):
@@ -87,31 +66,29 @@ async def acked(client: Client, partition: int = 0) -> None:
                 await trio.sleep(ATTEMPT_SECONDS)
 
 
-async def in_sync(client: Client) -> None:
-    """Wait until all replicas are."""
-    while True:
-        found = await client.metadata()
-        partitions = [each for stream in found.streams.values() for each in stream.partitions.values()]
-        if all(len(each.isr) == len(each.replicas) for each in partitions):
-            return
-        await trio.sleep(0.005 + len(partitions) / 5_000)  # asking for many costs the servers something
+async def wait_in_sync(cluster: Deployment) -> None:
+    async with client_of(cluster) as client:
+        while True:
+            found = await client.metadata()
+            partitions = [each for stream in found.streams.values() for each in stream.partitions.values()]
+            if all(len(each.isr) == len(each.replicas) for each in partitions):
+                return
+            await trio.sleep(0.005)
 
 
-async def killed(cluster: Deployment, partitions: int) -> float:
+async def leader_killed(cluster: Deployment) -> float:
     async with client_of(cluster) as client:
         leader = await leader_of(cluster, client)
         await acked(client)
         began = time.monotonic()
         leader.kill()
-        async with trio.open_nursery() as nursery:
-            for partition in range(partitions) if partitions <= 16 else (0, partitions // 2, partitions - 1):
-                nursery.start_soon(acked, client, partition)
+        await acked(client)
         took = time.monotonic() - began
     await restart(leader)
     return took
 
 
-async def stopped(cluster: Deployment, partitions: int) -> float:
+async def leader_stopped(cluster: Deployment) -> float:
     longest = 0.0
     async with client_of(cluster) as client:
         leader = await leader_of(cluster, client)
@@ -136,8 +113,8 @@ async def stopped(cluster: Deployment, partitions: int) -> float:
     return longest
 
 
-async def controller_killed(cluster: Deployment, partitions: int) -> float:
-    """Whoever it is: each server is killed in turn, and the longest time counts."""
+async def controller_killed(cluster: Deployment) -> float:
+    """Kill each server in turn. The longest time counts, which is that of the controller."""
     longest = 0.0
     for victim in cluster.servers:
         victim.kill()
@@ -155,69 +132,39 @@ async def controller_killed(cluster: Deployment, partitions: int) -> float:
     return longest
 
 
-async def idle(cluster: Deployment, seconds: float) -> str:
-    """How busy each server is while nothing happens."""
-    await trio.sleep(4 * SETTLE_SECONDS)  # after so many partitions were made
-    meter = CpuMeter({each.address: each.pid for each in cluster.servers})
-    await trio.sleep(seconds)
-    return ", ".join(f"{100 * used / seconds:.1f} %" for used in meter.used().values() if used is not None)
-
-
-SCENARIOS: dict[str, Callable[[Deployment, int], Awaitable[float]]] = {
-    "killed": killed,
-    "stopped": stopped,
+Scenario = Callable[[Deployment], Awaitable[float]]
+SCENARIOS: dict[str, Scenario] = {
+    "leader killed": leader_killed,
+    "leader stopped": leader_stopped,
     "controller killed": controller_killed,
 }
 
 
-async def measure(cluster: Deployment, options: argparse.Namespace) -> None:
+async def create_stream(cluster: Deployment) -> None:
     async with client_of(cluster) as client:
-        for first in range(0, options.partitions, STREAM_PARTITIONS):
-            await client.create_stream(
-                name_of(first),
-                partitions=min(STREAM_PARTITIONS, options.partitions - first),
-                replication_factor=SERVERS,
-                min_isr=2,
-            )
+        await client.create_stream(STREAM, replication_factor=3, min_isr=2)
         await acked(client)
-    print(f"{options.partitions} partitions, sync {options.sync}, {options.runs} runs; seconds")
-    if options.idle:
-        print(f"idle: {await idle(cluster, options.idle)} of a core", flush=True)
-    for title in options.only or SCENARIOS:
-        took = []
-        for _ in range(options.runs):
-            took.append(await SCENARIOS[title](cluster, options.partitions))
-            print(f"{title}: {took[-1]:.3f}", file=sys.stderr, flush=True)
-            async with client_of(cluster) as client:
-                await in_sync(client)
-                if options.balanced:
-                    await client.cluster.elect(timeout=RESTART_TIMEOUT)
-                    await trio.sleep(SETTLE_SECONDS)
-        print(f"{title:>17}  median {statistics.median_high(took):.3f}  longest {max(took):.3f}", flush=True)
 
 
-def main(options: argparse.Namespace) -> None:
-    settings = Settings(servers=SERVERS, sync=options.sync)
-    with (
-        tempfile.TemporaryDirectory(prefix="liftbridge-failover-", dir=options.data_dir) as name,
-        deployments.liftbridge(settings, Path(name), Path(name), sys.executable) as cluster,
-    ):
-        trio.run(measure, cluster, options)
+async def row(cluster: Deployment, name: str, scenario: Scenario, turns: int) -> list[str]:
+    seconds = []
+    for _ in range(turns):
+        seconds.append(await scenario(cluster))
+        await wait_in_sync(cluster)
+    return [name, f"{statistics.median_high(seconds):.3f}", f"{max(seconds):.3f}"]
 
 
-def parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--runs", type=int, default=30)
-    parser.add_argument("--partitions", type=int, default=1)
-    parser.add_argument("--sync", choices=("never", "interval", "always"), default="always")
-    parser.add_argument("--only", action="append", choices=tuple(SCENARIOS))
-    parser.add_argument("--balanced", action="store_true")
-    parser.add_argument("--idle", type=float, default=0.0)
-    parser.add_argument("--data-dir", type=Path, default=Path())
-    return parser
+def measure(runner: Runner) -> None:
+    scenarios, turns = runner.select(SCENARIOS), runner.options.turns
+    with runner.deploy("liftbridge", THREE_DEFAULT) as cluster:
+        trio.run(create_stream, cluster)
+        rows = (trio.run(row, cluster, name, scenario, turns) for name, scenario in scenarios.items())
+        print_table(["fault", "median, s", "longest, s"], rows)
+
+
+def main() -> int:
+    return run(option_parser(__doc__, has_size=False, turns=30), measure)
 
 
 if __name__ == "__main__":
-    main(parser().parse_args())
+    sys.exit(main())

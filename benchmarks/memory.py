@@ -1,6 +1,6 @@
 """Whether servers stay within the manual's formula for memory, and serve other clients, under four loads.
 
-    python benchmarks/memory.py [--scale 1 10] [--seconds 30] [--python OTHER/bin/python]
+    python benchmarks/memory.py [--scale 1 10] [--share 0.1]
 
 All clients use one server of a cluster of three, one of which is down. The budgets are those of a container
 with 512 MiB, and each client has quotas of 1 MiB/s. The loads run at once, with `--scale` times these
@@ -11,31 +11,25 @@ clients:
 - two send batches whose acks cannot come, with correlation ids of 4 MB and of 4 kB;
 - one has 600 calls of `FetchKey` for a history of 1 MB.
 
-Meanwhile a well-behaved client publishes 20 kB ten times a second, and reads it. The exit status is 1 if one
+Meanwhile a well-behaved client publishes 20 kB ten times a second, and reads it. The benchmark fails if one
 of its calls fails, or if a server's peak exceeds the formula. Each client has a loopback address of its own,
 which needs Linux.
 """
 
 from __future__ import annotations
 
-import argparse
 import itertools
-import re
 import socket
 import statistics
 import sys
-import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from ipaddress import IPv4Address
-from pathlib import Path
 
-import deployments
 import trio
 from deployments import Deployment, Settings
-from tables import machine_line, table
+from runner import Runner, option_parser, print_table, run
 
-from liftbridge.bench import machine
 from liftbridge.broker.config.memory_limits import BASE_BYTES
 from liftbridge.client import Options, RpcError, connect
 from liftbridge.client._connections.connection import GrpcClientConnection, open_connection
@@ -57,6 +51,7 @@ LOGS = 100
 READERS = 15
 HISTORIES = 600
 TIMEOUT = 60.0
+SECONDS = 30.0  # of all loads together, after the last reader has begun
 
 _sources = (str(IPv4Address("127.1.0.1") + number) for number in itertools.count())
 
@@ -189,40 +184,29 @@ async def run_loads(address: str, scale: int, duration: float) -> list[float]:
     return latencies
 
 
-def peak_bytes(pid: int) -> int:
-    return KIB * int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0])
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument(
-        "--scale", type=int, nargs="+", default=[1, 10], help="factors for the clients (1 10)"
-    )
-    parser.add_argument(
-        "--seconds", type=float, default=30, help="how long to go on after all readers have begun (30)"
-    )
-    parser.add_argument("--python", default=sys.executable, help="the interpreter that runs the servers")
-    options = parser.parse_args()
-    settings = Settings(servers=3, config=BUDGETS | QUOTAS)
-    rows = []
-    fits = True
-    for scale in options.scale:
-        with (
-            tempfile.TemporaryDirectory(prefix="liftbridge-bench-") as folder,
-            deployments.liftbridge(settings, Path(folder), Path(folder), options.python) as cluster,
-        ):
+def measure(runner: Runner) -> int:
+    rows, fits = [], True
+    for scale in runner.options.scale:
+        with runner.deploy("liftbridge", Settings(servers=3, config=BUDGETS | QUOTAS)) as cluster:
             trio.run(prepare, cluster)
-            latencies = trio.run(run_loads, cluster.address, scale, options.seconds)
+            latencies = trio.run(run_loads, cluster.address, scale, SECONDS * runner.options.share)
             row = [f"{scale}"]
             for server in cluster.servers[:2]:
-                peak = peak_bytes(server.pid)
+                peak = KIB * server.memory_kib("VmHWM")
                 allowed = formula(scale, forwards=server is cluster.servers[0])
                 fits &= peak <= allowed
                 row.append(f"{peak // MIB} of {allowed // MIB}")
             rows.append([*row, f"{1000 * statistics.median(latencies):.0f}", f"{1000 * max(latencies):.0f}"])
-    print(machine_line(machine.describe()))
-    print(table(["scale", "clients' server, MiB", "other server, MiB", "median ms", "longest ms"], rows))
+    print_table(["scale", "clients' server, MiB", "other server, MiB", "median ms", "longest ms"], rows)
     return 0 if fits else 1
+
+
+def main() -> int:
+    parser = option_parser(__doc__, has_workloads=False)
+    parser.add_argument(
+        "--scale", type=int, nargs="+", default=[1, 10], help="factors for the clients (1 10)"
+    )
+    return run(parser, measure)
 
 
 if __name__ == "__main__":

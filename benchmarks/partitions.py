@@ -1,180 +1,90 @@
-"""What many partitions cost: time to open them, memory, threads, descriptors, CPU while nothing happens.
+"""What many partitions cost one server: the time to start, memory, and CPU time while nothing happens.
 
-Streams of 100 partitions are created over gRPC. The server is stopped, started, killed and started again,
-and measured while it is idle. The files are in the page cache throughout.
+    python benchmarks/partitions.py [--share 0.1]
 
-    python benchmarks/partitions.py [--partitions 10000] [--idle 15] [--directory .]
+The server gets 10,000 partitions, in streams of 100. It is stopped, started, killed and started again, and
+measured after each step while it is idle. The files are in the page cache throughout. This needs Linux.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import socket
 import sys
-import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
-import purerpc
-import trio
-from deployments import standalone
-from tables import machine_line, table
+from deployments import ONE, RESTART_TIMEOUT, Deployment
+from runner import Runner, option_parser, print_table, run
 
-from liftbridge.bench import machine
 from liftbridge.bench._load import process_cpu_ns
-from liftbridge.bench.server import LiftbridgeProcess, ServerUnderTest
 from liftbridge.bench.sockets import allow_many, greet
-from liftbridge.proto import api_grpc, api_pb2
+from liftbridge.client.sync import connect
+from liftbridge.util.addresses import split_address
 
-STREAM_PARTITIONS = 100
-
-Figures = dict[str, float]
-
-
-def memory_kib(pid: int, what: str = "VmRSS") -> int:
-    """A figure of /proc/PID/status in KiB."""
-    for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-        if line.startswith(f"{what}:"):
-            return int(line.split()[1])
-    raise ValueError(f"this kernel does not tell {what}")
+STREAMS, STREAM_PARTITIONS = 100, 100
+IDLE_SECONDS = 15.0
+PAYLOAD = b"x" * 128
 
 
-def threads(pid: int) -> int:
-    return sum(1 for _ in Path(f"/proc/{pid}/task").iterdir())
+def _create(deployment: Deployment, streams: Sequence[str]) -> None:
+    with connect(deployment.address) as client:
+        for stream in streams:
+            client.create_stream(stream, partitions=STREAM_PARTITIONS)
 
 
-def descriptors(pid: int) -> int:
-    return sum(1 for _ in Path(f"/proc/{pid}/fd").iterdir())
+def _publish_to_each(deployment: Deployment, streams: Sequence[str]) -> None:
+    """Send a plain message to every partition, and wait until the last stream has stored them."""
+    with socket.create_connection(split_address(deployment.nats[0].address)) as nats:
+        greet(nats)
+        for stream in streams:
+            for subject in (stream, *(f"{stream}.{number}" for number in range(1, STREAM_PARTITIONS))):
+                nats.sendall(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(PAYLOAD), PAYLOAD))
+        with connect(deployment.address) as client:
+            for number in range(STREAM_PARTITIONS):
+                while client.partition(streams[-1], number).newest_offset < 0:
+                    time.sleep(0.1)
 
 
-def idle(pid: int, seconds: float) -> Figures:
-    """Return the resources that a server uses without clients."""
-    before = process_cpu_ns(pid)
-    time.sleep(seconds)
-    return {
-        "cpu_percent": (process_cpu_ns(pid) - before) / 1e9 / seconds * 100,
-        "rss_kib": memory_kib(pid),
-        "anonymous_kib": memory_kib(pid, "RssAnon"),
-        "threads": threads(pid),
-        "descriptors": descriptors(pid),
-    }
+def _rows(deployment: Deployment, streams: Sequence[str], idle_seconds: float) -> Iterator[list[str]]:
+    (server,) = deployment.servers
+    partitions, empty_kib = len(streams) * STREAM_PARTITIONS, server.memory_kib("VmRSS")
+
+    def start() -> None:
+        server.start()
+        server.wait_ready(RESTART_TIMEOUT)
+
+    def row(title: str, step: Callable[[], None]) -> list[str]:
+        began = time.monotonic()
+        step()
+        seconds, cpu_ns = time.monotonic() - began, process_cpu_ns(server.pid)
+        time.sleep(idle_seconds)
+        cores = (process_cpu_ns(server.pid) - cpu_ns) / 1e9 / idle_seconds
+        kib = (server.memory_kib("VmRSS") - empty_kib) / partitions
+        return [title, f"{seconds:.2f}", f"{kib:.1f}", f"{cores:.1%}"]
+
+    yield row("created", partial(_create, deployment, streams))
+    server.stop()
+    yield row("started after a clean stop, empty", start)
+    yield row("a message to each", partial(_publish_to_each, deployment, streams))
+    server.kill()
+    yield row("started after a kill", start)
+    server.stop()
+    yield row("started after a clean stop", start)
 
 
-async def create_streams(server: ServerUnderTest, partitions: int) -> None:
-    async with purerpc.insecure_channel(*server.grpc) as channel:
-        api = api_grpc.APIStub(channel)  # type: ignore[no-untyped-call]
-        for number in range(partitions // STREAM_PARTITIONS):
-            name = f"bench-{number}"
-            await api.CreateStream(
-                api_pb2.CreateStreamRequest(name=name, subject=name, partitions=STREAM_PARTITIONS)
-            )
-
-
-async def newest(server: ServerUnderTest, partitions: int) -> int:
-    """How many messages the partitions of the last stream have."""
-    async with purerpc.insecure_channel(*server.grpc) as channel:
-        api = api_grpc.APIStub(channel)  # type: ignore[no-untyped-call]
-        name, total = f"bench-{partitions // STREAM_PARTITIONS - 1}", 0
-        for number in range(STREAM_PARTITIONS):
-            request = api_pb2.FetchPartitionMetadataRequest(stream=name, partition=number)
-            total += (await api.FetchPartitionMetadata(request)).metadata.newestOffset + 1
-        return total
-
-
-def publish_to_each(server: ServerUnderTest, partitions: int) -> None:
-    """One message to every partition, stored when this returns."""
-    payload = b"x" * 128
-    with socket.create_connection(server.nats) as connection:
-        greet(connection)
-        for number in range(partitions):
-            stream, partition = divmod(number, STREAM_PARTITIONS)
-            subject = f"bench-{stream}" + (f".{partition}" if partition else "")
-            connection.sendall(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(payload), payload))
-        connection.sendall(b"PING\r\n")
-        answers = b""
-        while b"PONG" not in answers:
-            answers += connection.recv(4096)
-    while trio.run(newest, server, partitions) < STREAM_PARTITIONS:
-        time.sleep(0.1)
-
-
-def measure(directory: Path, partitions: int, idle_seconds: float) -> dict[str, Figures]:
-    results: dict[str, Figures] = {}
-
-    def record(state: str, pid: int, seconds: float, cpu_ns: int) -> None:
-        results[state] = {"seconds": seconds, "cpu_seconds": cpu_ns / 1e9, **idle(pid, idle_seconds)}
-
-    @contextmanager
-    def started(state: str) -> Iterator[LiftbridgeProcess]:
-        with standalone(Path(name)) as process:
-            record(state, process.pid, process.start_seconds, process_cpu_ns(process.pid))
-            yield process
-
-    @contextmanager
-    def timed(state: str, pid: int) -> Iterator[None]:
-        cpu_ns, began = process_cpu_ns(pid), time.perf_counter()
-        yield
-        record(state, pid, time.perf_counter() - began, process_cpu_ns(pid) - cpu_ns)
-
-    with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=directory) as name:
-        with started("started, no partition") as process:
-            with timed("created", process.pid):
-                trio.run(create_streams, process.server, partitions)
-            process.stop()
-        with started("started after a clean stop, empty") as process:
-            with timed("a message to each", process.pid):
-                publish_to_each(process.server, partitions)
-            process.kill()
-        with started("started after a kill") as process:
-            began = time.perf_counter()
-            process.stop()
-            results["stopped"] = {"seconds": time.perf_counter() - began}
-        with started("started after a clean stop"):
-            return results
-
-
-def print_table(results: dict[str, Figures], partitions: int) -> None:
-    none = results["started, no partition"]
-    print(f"### a server with {partitions:,} partitions\n")
-    head = ["", "s", "CPU s", "RSS, MiB", "KiB/partition", "threads", "descriptors", "idle CPU, %"]
-    rows = []
-    for state, figures in results.items():
-        row = [state, f"{figures['seconds']:.2f}"]
-        if "rss_kib" in figures:
-            more = (figures["rss_kib"] - none["rss_kib"]) / partitions
-            row += [
-                f"{figures['cpu_seconds']:.2f}",
-                f"{figures['rss_kib'] / 1024:.1f}",
-                f"{more:.2f}" if more else "",
-                f"{figures['threads']:.0f}",
-                f"{figures['descriptors']:,.0f}",
-                f"{figures['cpu_percent']:.2f}",
-            ]
-        rows.append(row + [""] * (len(head) - len(row)))
-    print(table(head, rows))
+def measure(runner: Runner) -> None:
+    allow_many()
+    streams = [f"bench-{number}" for number in range(runner.share(STREAMS))]
+    idle_seconds = IDLE_SECONDS * runner.options.share
+    head = [f"{len(streams) * STREAM_PARTITIONS:,} partitions", "seconds", "KiB for each", "idle, of a core"]
+    with runner.deploy("liftbridge", ONE) as deployment:
+        time.sleep(idle_seconds)  # the memory without partitions is also that of an idle server
+        print_table(head, _rows(deployment, streams, idle_seconds))
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--partitions", type=int, default=10_000)
-    parser.add_argument("--idle", type=float, default=15.0, help="seconds of looking at an idle server (15)")
-    parser.add_argument("--directory", type=Path, default=Path(), help="where the data is kept (.)")
-    parser.add_argument("--json", type=Path, help="file for all figures")
-    arguments = parser.parse_args()
-    allow_many()
-    partitions = arguments.partitions
-    facts = machine.describe()
-    print(machine_line(facts), flush=True)
-    results = measure(arguments.directory, partitions, arguments.idle)
-    print_table(results, partitions)
-    if arguments.json is not None:
-        arguments.json.write_text(json.dumps({"machine": facts, "server": results}, indent=2) + "\n")
-    return 0
+    return run(option_parser(__doc__, has_workloads=False), measure)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""The load of `real_clients.py` from Python on asyncio: our client for Liftbridge, and nats-py for JetStream.
+"""Load from our Python client on asyncio, with the interface of `go_load/main.go`.
 
-It has the interface of `go_load/main.go`. With `--secrets`, our client signs in with a token.
+With `--secrets`, the client uses TLS and signs in with a token.
 """
 
 from __future__ import annotations
@@ -10,17 +10,12 @@ import asyncio
 import ssl
 import sys
 import time
-from collections import deque
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
-
-import nats
 
 from liftbridge.client import AckPolicy, Client, connect
 
 WINDOW = 1000
-TIMEOUT = 60.0
 
 
 class LiftbridgeLoad:
@@ -47,43 +42,13 @@ class LiftbridgeLoad:
                 pass
 
 
-class JetStreamLoad:
-    def __init__(self, connection: Any, replicas: int) -> None:
-        self._jetstream, self._replicas = connection.jetstream(timeout=TIMEOUT), replicas
-
-    async def create(self, stream: str) -> None:
-        await self._jetstream.add_stream(name=stream, num_replicas=self._replicas)
-
-    async def wait(self, streams: list[str], value: bytes) -> None:
-        for stream in streams:
-            await self._jetstream.publish(stream, value)
-
-    async def pipeline(self, streams: list[str], value: bytes) -> None:
-        pending = deque[asyncio.Future[Any]]()
-        for stream in streams:
-            if len(pending) == WINDOW:
-                await pending.popleft()
-            pending.append(await self._jetstream.publish_async(stream, value))
-        await asyncio.gather(*pending)
-
-    async def replay(self, streams: list[str], _: bytes) -> None:
-        subscription = await self._jetstream.subscribe(streams[0], ordered_consumer=True)
-        async for message in subscription.messages:
-            if message.metadata.sequence.stream == len(streams):
-                return
-
-
-async def _connect(options: argparse.Namespace, stack: AsyncExitStack) -> LiftbridgeLoad | JetStreamLoad:
+async def _connect(options: argparse.Namespace, stack: AsyncExitStack) -> LiftbridgeLoad:
     tls, token = None, None
     if secrets := options.secrets:
-        tls, token = ssl.create_default_context(cafile=secrets / "ca.pem"), (secrets / "token").read_text()
-    if options.system == "liftbridge":
-        client = await stack.enter_async_context(
-            connect(options.address, tls=tls, token=token and token.strip())
-        )
-        return LiftbridgeLoad(client, options.replicas)
-    connection = await stack.enter_async_context(await nats.connect(options.address, tls=tls))
-    return JetStreamLoad(connection, options.replicas)
+        tls = ssl.create_default_context(cafile=secrets / "ca.pem")
+        token = (secrets / "token").read_text().strip()
+    client = await stack.enter_async_context(connect(options.address, tls=tls, token=token))
+    return LiftbridgeLoad(client, options.replicas)
 
 
 async def main(options: argparse.Namespace) -> None:
@@ -110,7 +75,7 @@ async def main(options: argparse.Namespace) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    for name in ("system", "address", "mode"):
+    for name in ("address", "mode"):
         parser.add_argument(f"--{name}", required=True)
     for name in ("clients", "streams", "messages", "size", "replicas"):
         parser.add_argument(f"--{name}", type=int, required=True)

@@ -13,25 +13,24 @@ The poller handles sockets for a whole slice in one step, unless another task be
 
 from __future__ import annotations
 
-import argparse
 import gc
 import heapq
 import os
 import signal
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import trio
-from command import bench
-from suite import Line, by_name
-from tables import table
+from loads import liftbridge_bench
+from runner import Runner, option_parser, print_table, run
 
 import liftbridge.client as lc
+from liftbridge.bench.errors import BenchError
 from liftbridge.bench.server import command
 from liftbridge.broker.foreground import run_in_foreground
 from liftbridge.cli.flags import parse_flags
@@ -39,7 +38,14 @@ from liftbridge.cli.servers.server import status_of
 from liftbridge.net.poller import current_poller
 from liftbridge.util.launcher import ServerReadyNotification
 
-WORKLOADS = by_name("ingest", "publish", "subscribe", "e2e", "mixed")
+# The sync policy of the server, the arguments of `liftbridge-bench`, and the number of messages.
+WORKLOADS = {
+    "ingest, never": ("never", "ingest", 1_000_000),
+    "PublishBatches, always": ("always", "publish --via batches --window 8192", 100_000),
+    "PublishAsync, never": ("never", "publish --via grpc --window 8192", 500_000),
+    "replay, always": ("always", "subscribe", 1_000_000),
+    "mixed, never": ("never", "mixed --publishers 2 --subscribers 4", 300_000),
+}
 BOUNDS_MS = (1.0, 2.0, 5.0, 10.0)
 LONGEST = 5
 POLLER_SLICE_MS = 25.0
@@ -109,33 +115,33 @@ def _where(task: trio.lowlevel.Task) -> str:
     return f"{task.name.rpartition('.')[2]} {place}"
 
 
-def measure(line: Line, messages: int, partitions: int, parent: Path) -> Steps:
-    """Run a server in this process and a workload against it in others; returns what its tasks did."""
-    steps = Steps()
-    failed = []
+def _profile(runner: Runner, sync: str, arguments: str, messages: int) -> Steps:
+    """Run a server in this process and a workload against it in others, and return what its tasks did."""
+    steps, loads = Steps(), list[Future[None]]()
 
-    def workload(addresses: ServerReadyNotification, token: trio.lowlevel.TrioToken) -> None:
+    def load(addresses: ServerReadyNotification, token: trio.lowlevel.TrioToken) -> None:
         server = f"{addresses.host}:{addresses.port}"
-        arguments = [*line.arguments, "--messages", str(messages), "--repeat", "3"]
+        flags = ["--messages", str(runner.share(messages)), "--repeat", "3"]
         try:
-            trio.run(_create, server, partitions)
+            trio.run(_create, server, runner.options.partitions)
             trio.from_thread.run_sync(trio.lowlevel.add_instrument, steps, trio_token=token)
             gc.callbacks.append(steps.collecting)
-            failed.append(bench([*arguments, "--server", server, "--nats", addresses.nats[0]])[1])
+            liftbridge_bench([*arguments.split(), *flags, "--server", server, "--nats", addresses.nats[0]])
             gc.callbacks.remove(steps.collecting)
             trio.from_thread.run_sync(trio.lowlevel.remove_instrument, steps, trio_token=token)
         finally:
             os.kill(os.getpid(), signal.SIGTERM)
 
     def started(addresses: ServerReadyNotification) -> None:
-        threading.Thread(target=workload, args=(addresses, trio.lowlevel.current_trio_token())).start()
+        loads.append(threads.submit(load, addresses, trio.lowlevel.current_trio_token()))
 
-    with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=parent) as name:
-        path, overrides = parse_flags(command(Path(name).resolve(), line.sync)[3:])
+    with tempfile.TemporaryDirectory(dir=runner.directory) as home, ThreadPoolExecutor(1) as threads:
+        path, overrides = parse_flags(command(Path(home), sync)[3:])
         status = status_of(lambda: run_in_foreground(path, overrides, started=started))
     gc.unfreeze()
-    if status or failed != [False]:
-        raise SystemExit("the server or liftbridge-bench has failed; it tells above why")
+    if status or not loads:
+        raise BenchError("the server has failed, and its error is printed above")
+    loads[0].result()
     return steps
 
 
@@ -146,11 +152,21 @@ async def _create(server: str, partitions: int) -> None:
             await client.create_stream(f"idle-{number}", partitions=STREAM_PARTITIONS)
 
 
+def measure(runner: Runner) -> int:
+    rows, longest, worst = [], [], 0.0
+    for name, workload in runner.select(WORKLOADS).items():
+        steps = _profile(runner, *workload)
+        shares = [100.0 * steps.above[bound] / steps.cpu_ms for bound in BOUNDS_MS]
+        worst = max(worst, shares[-1])
+        rows.append([name, f"{steps.cpu_ms / 1000:.1f}", *(f"{share:.2f} %" for share in shares)])
+        longest += [[name, f"{took:.1f}", where] for took, _, where in sorted(steps.longest, reverse=True)]
+    print_table(["workload", "CPU s", *(f"{bound:g} ms and more" for bound in BOUNDS_MS)], rows)
+    print_table(["workload", "ms", "then waits at"], longest)
+    return int(worst > runner.options.most)
+
+
 def main() -> int:
-    """Run the workloads and print the tables; returns the exit status."""
-    parser = argparse.ArgumentParser(description="Print how long tasks hold the server's event loop.")
-    parser.add_argument("--only", choices=tuple(WORKLOADS), action="append", help="only these (all)")
-    parser.add_argument("--share", type=float, default=1.0, help="of the messages, to try it out (1)")
+    parser = option_parser(__doc__)
     parser.add_argument("--partitions", type=int, default=0, help="idle ones beside that of the load (0)")
     parser.add_argument(
         "--most",
@@ -159,21 +175,7 @@ def main() -> int:
         metavar="PERCENT",
         help=f"fail when steps of {BOUNDS_MS[-1]:g} ms and more take more than that of the CPU time",
     )
-    parser.add_argument("--data-dir", type=Path, default=Path("build"), help="the server's data (build)")
-    options = parser.parse_args()
-    options.data_dir.mkdir(parents=True, exist_ok=True)
-    rows, longest, worst = [], [], 0.0
-    for name in options.only or list(WORKLOADS):
-        line = WORKLOADS[name]
-        messages = max(1, int(line.messages * options.share))
-        steps = measure(line, messages, options.partitions, options.data_dir)
-        shares = [100.0 * steps.above[bound] / steps.cpu_ms for bound in BOUNDS_MS]
-        worst = max(worst, shares[-1])
-        rows.append([name, f"{steps.cpu_ms / 1000:.1f}", *(f"{share:.2f} %" for share in shares)])
-        longest += [[name, f"{took:.1f}", where] for took, _, where in sorted(steps.longest, reverse=True)]
-    print(table(["", "CPU s", *(f"{bound:g} ms and more" for bound in BOUNDS_MS)], rows))
-    print(table(["", "ms", "then waits at"], longest))
-    return int(worst > options.most)
+    return run(parser, measure)
 
 
 if __name__ == "__main__":

@@ -91,15 +91,12 @@ func publishBatches(c stubs.APIClient, stream string, partition int32, count int
 	}
 }
 
-func (c *stubsClient) replay(stream string, count int, received func([]byte)) {
+func (c *stubsClient) replay(stream string, count int) {
 	ctx, cancel := context.WithCancel(background)
 	defer cancel()
 	call := must(c.SubscribeBatches(ctx, &stubs.SubscribeRequest{Stream: stream, StartPosition: stubs.StartPosition_EARLIEST}))
 	for count > 0 {
-		for _, record := range must(call.Recv()).Records {
-			received(record.Value)
-			count--
-		}
+		count -= len(must(call.Recv()).Records)
 	}
 }
 
@@ -128,13 +125,13 @@ func (c kafkaClient) publishAll(topic string, value []byte, count int) {
 	check(c.Flush(background))
 }
 
-func (c kafkaClient) replay(topic string, count int, received func([]byte)) {
+func (c kafkaClient) replay(topic string, count int) {
 	start := map[string]map[int32]kgo.Offset{topic: {0: kgo.NewOffset().At(0)}}
 	consumer := must(kgo.NewClient(kgo.SeedBrokers(*address), kgo.ConsumePartitions(start), kgo.FetchMaxPartitionBytes(int32(*fetchBytes))))
 	for count > 0 {
 		fetches := consumer.PollFetches(background)
 		check(fetches.Err())
-		fetches.EachRecord(func(record *kgo.Record) { received(record.Value); count-- })
+		count -= fetches.NumRecords()
 	}
 	go consumer.Close() // it may wait for the server, which is not part of the replay
 }

@@ -61,8 +61,30 @@ func (c *stubsClient) producer(stream string, number int) func([][]byte, []byte)
 	}
 }
 
+// dialLeaders returns a client for each partition, with one connection for each server.
+func dialLeaders(c stubs.APIClient, stream string) map[int32]stubs.APIClient {
+	metadata := must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}}))
+	servers := map[string]stubs.APIClient{}
+	for _, broker := range metadata.Brokers {
+		servers[broker.Id] = dialStubs(fmt.Sprintf("%s:%d", broker.Host, broker.Port))
+	}
+	leaders := map[int32]stubs.APIClient{}
+	for number, partition := range metadata.StreamMetadata[0].Partitions {
+		leaders[number] = servers[partition.Leader]
+	}
+	return leaders
+}
+
 func (c *stubsClient) follow(ctx context.Context, stream string, received func(int)) {
-	followLeaders(ctx, dialLeaders(c, stream), stream, received)
+	for partition, leader := range dialLeaders(c, stream) {
+		call := must(leader.SubscribeBatches(ctx,
+			&stubs.SubscribeRequest{Stream: stream, Partition: partition, StartPosition: stubs.StartPosition_EARLIEST}))
+		go func() {
+			for batch, err := call.Recv(); ctx.Err() == nil; batch, err = call.Recv() {
+				received(len(must(batch, err).Records))
+			}
+		}()
+	}
 }
 
 func (c *stubsClient) join(ctx context.Context, stream string, number int, received func(int)) {

@@ -31,11 +31,11 @@ import (
 var (
 	system   = flag.String("system", "liftbridge", "liftbridge, jetstream, sdk, batches or kafka")
 	address  = flag.String("address", "", "host:port")
-	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, replay, steady, events, plain, audit, subscribe or consume")
+	mode     = flag.String("mode", "wait", "wait for each ack, pipeline, replay, steady or events")
 	window   = flag.Int("window", 1000, "messages of a pipelined publisher that may wait for their acks")
 	direct   = flag.Bool("direct", false, "whether a singleClient publishes to the leader instead of a follower")
 	cleanUp  = flag.Bool("delete", false, "whether to delete the streams at the end")
-	rate     = flag.Int("rate", 2000, "messages per second in the modes steady and plain")
+	rate     = flag.Int("rate", 2000, "messages per second in the mode steady")
 	prefix   = flag.String("prefix", "s", "of the names of the streams")
 	clients  = flag.Int("clients", 1, "connections")
 	streams  = flag.Int("streams", 1, "streams, which each publisher uses in rotation")
@@ -48,8 +48,8 @@ var (
 type client interface {
 	create(stream string)
 	delete(stream string)
-	// replay calls received with the value of each message of a stream, which has count of them.
-	replay(stream string, count int, received func([]byte))
+	// replay reads all messages of a stream, which has count of them.
+	replay(stream string, count int)
 }
 
 // A batchClient is used only in the modes pipeline and replay.
@@ -101,10 +101,10 @@ func (c liftbridgeClient) pipeline(stream string, value []byte, acked func()) {
 	check(c.PublishAsync(background, stream, value, handler, ackPolicy()))
 }
 
-func (c liftbridgeClient) replay(stream string, count int, received func([]byte)) {
+func (c liftbridgeClient) replay(stream string, count int) {
 	var done sync.WaitGroup
 	done.Add(count)
-	handler := func(message *lift.Message, err error) { check(err); received(message.Value()); done.Done() }
+	handler := func(_ *lift.Message, err error) { check(err); done.Done() }
 	check(c.Subscribe(background, stream, handler, lift.StartAtEarliestReceived()))
 	done.Wait()
 }
@@ -149,11 +149,11 @@ func (c jetStreamClient) awaitAcks() {
 	}
 }
 
-func (c jetStreamClient) replay(stream string, count int, received func([]byte)) {
+func (c jetStreamClient) replay(stream string, count int) {
 	var done sync.WaitGroup
 	done.Add(count)
 	consumer := must(c.OrderedConsumer(background, stream, jetstream.OrderedConsumerConfig{}))
-	defer must(consumer.Consume(func(message jetstream.Msg) { received(message.Data()); done.Done() })).Stop()
+	defer must(consumer.Consume(func(jetstream.Msg) { done.Done() })).Stop()
 	done.Wait()
 }
 
@@ -204,7 +204,7 @@ func run(c client, mode string, first, count int) {
 	value := make([]byte, *size)
 	rand.Read(value)
 	if mode == "replay" {
-		c.replay(streamName(0), count, func([]byte) {})
+		c.replay(streamName(0), count)
 	} else if batches, ok := c.(batchClient); ok {
 		batches.publishAll(streamName(first), value, count)
 	} else {
@@ -262,16 +262,9 @@ func publishSteadily(c singleClient) {
 
 func main() {
 	flag.Parse()
-	switch *mode {
-	case "events":
+	if *mode == "events" {
 		measureEvents()
-	case "plain":
-		publishPlain()
-	case "subscribe", "consume":
-		measureReader()
-	case "audit":
-		audit(connect())
-	default:
+	} else {
 		measure()
 	}
 }

@@ -58,13 +58,10 @@ func (c sdkClient) publishAll(stream string, value []byte, count int) {
 	check(producer.Flush(background))
 }
 
-func (c sdkClient) replay(stream string, count int, received func([]byte)) {
+func (c sdkClient) replay(stream string, count int) {
 	ctx, cancel := context.WithCancel(background)
 	defer cancel()
 	check(c.Subscribe(ctx, liftbridge.Subscription{Stream: stream, Partition: 0}, func(batch liftbridge.Batch) error {
-		for i := range batch.Records {
-			received(batch.Records[i].Value)
-		}
 		if count -= len(batch.Records); count <= 0 {
 			cancel()
 		}

@@ -54,7 +54,7 @@ def script(name: str, *arguments: object, cwd: Path, seconds: float = 200) -> Do
     return run_python(BENCHMARKS / name, *arguments, folder=cwd, seconds=seconds)
 
 
-def rows(text: str, heading: str) -> "list[list[str]]":
-    """The cells of the table below a heading, without its head."""
-    lines = text.partition(f"### {heading}\n\n")[2].partition("\n\n")[0].splitlines()[2:]
-    return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
+def rows(text: str) -> "list[list[str]]":
+    """The cells of the first table, without its head."""
+    lines = text.partition("| --- |")[2].partition("\n\n")[0].splitlines()[1:]
+    return [[cell.strip() for cell in line[1:-1].split("|")] for line in lines]

@@ -1,12 +1,10 @@
 """`make bench-check`: its verdict on made-up turns, and its workloads with small message counts."""
 
 import sys
-from dataclasses import replace
-from functools import partial
 
 import pytest
 import released
-from bench_support import script
+from bench_support import rows, script
 from client_builds import BUILD_SECONDS
 from deploy_tools import program
 
@@ -23,7 +21,7 @@ def pairs(check, ratios):
     """Pairs of turns with these ratios, on a machine whose speed changes from pair to pair."""
     speeds = [1 + number % 3 / 2 for number in range(len(ratios))]
     return [
-        (check.Turn(1000 * speed, 10 / speed), check.Turn(1000 * speed * rate, 10 / speed * cpu))
+        (check.Result(1000 * speed, 10 / speed), check.Result(1000 * speed * rate, 10 / speed * cpu))
         for speed, (rate, cpu) in zip(speeds, ratios, strict=True)
     ]
 
@@ -59,7 +57,7 @@ def test_workload_that_looks_worse_gets_more_rounds_until_it_is_cleared(check):
     def one_round(due):
         return ((workload, pairs(check, [next(ratios[workload.name])] * 2)) for workload in due)
 
-    results = check.measure(workloads, one_round, rounds=3, max_rounds=9)
+    results = check.run_rounds(workloads, one_round, rounds=3, max_rounds=9)
     assert [len(turns) for turns in results.values()] == [6, 12, 18]
     assert [check.judge(turns).failures for turns in results.values()] == [(), (), ("lower rate",)]
 
@@ -67,27 +65,29 @@ def test_workload_that_looks_worse_gets_more_rounds_until_it_is_cleared(check):
 @linux_only
 @pytest.mark.long
 @pytest.mark.timeout(BUILD_SECONDS)
-def test_every_workload_runs_against_the_last_release(check, tmp_path):
+def test_every_workload_runs_against_the_last_release(check, run_benchmark, monkeypatch, capsys):
+    """The release is the tests' build without optimization, so the verdicts mean nothing."""
     program("go")
-    workloads = [replace(workload, messages=workload.messages // 100) for workload in check.WORKLOADS]
-    check.prepare_tools(workloads, tmp_path)
-    one_round = partial(check.run_round, released.environment(released.LATEST), tmp_path)
-    for name, measured in check.measure(workloads, one_round, rounds=1, max_rounds=1).items():
-        assert len(measured) == 2, name
-        assert all(turn.rate > 0 and turn.cpu_us > 0 for pair in measured for turn in pair), name
+    monkeypatch.setattr(check, "_build", released.environment)
+    assert run_benchmark("check", "--share=0.01", "--rounds=1", "--most-rounds=1") in (0, 1)
+    found = rows(capsys.readouterr().out)
+    assert [(row[0], row[5]) for row in found] == [(workload.name, "2") for workload in check.WORKLOADS]
+    assert all(float(cell.replace(",", "")) > 0 for row in found for cell in row[1:5])
 
 
 @linux_only
-def test_other_version_runs_in_its_own_environment(check, tmp_path):
+def test_other_version_runs_in_its_own_environment(check, run_benchmark, tmp_path, monkeypatch, capsys):
     (tmp_path / "liftbridge.py").write_text("raise SystemExit('the other version')")
-    with pytest.raises(check.BenchError, match="the other version"):
-        list(check.run_round({"PYTHONPATH": str(tmp_path)}, tmp_path, check.WORKLOADS[:1]))
+    monkeypatch.setattr(check, "_build", lambda _: {"PYTHONPATH": str(tmp_path)})
+    assert run_benchmark("check", "--only=ingest") == 2
+    assert "the other version" in capsys.readouterr().err
 
 
-def test_workloads_with_replicas_are_not_skipped_without_go(check, tmp_path, monkeypatch):
+@linux_only
+def test_workloads_with_replicas_are_not_skipped_without_go(run_benchmark, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(check.BenchError, match="need Go"):
-        check.prepare_tools(check.WORKLOADS[-1:], tmp_path)
+    assert run_benchmark("check") == 2
+    assert "need Go" in capsys.readouterr().err
 
 
 @linux_only
@@ -95,3 +95,12 @@ def test_unknown_commit_is_an_error(tmp_path):
     done = script("check.py", "--against", "no-such-commit", "--only", "ingest, never", cwd=tmp_path)
     assert done.status == 2
     assert "no commit 'no-such-commit'" in done.err
+
+
+def test_steps_of_the_event_loop_are_measured(tmp_path):
+    """`make bench-check` also limits their length, which depends on the machine."""
+    arguments = ["--share", 0.02, "--partitions", 10]
+    arguments += ["--only", "PublishAsync, never", "--only", "replay, always"]
+    done = script("steps.py", *arguments, cwd=tmp_path)
+    assert done.status == 0, done.out + done.err
+    assert [row[0] for row in rows(done.out)] == ["PublishAsync, never", "replay, always"]

@@ -20,7 +20,7 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol import http2
 
 CONNECTIONS, SUBSCRIPTIONS, PARTITIONS = 100, 10, 100
-KIB_OF_A_CONNECTION, KIB_OF_A_SUBSCRIPTION = 32, 16  # about twice what benchmarks/connections.py finds
+KIB_OF_A_CONNECTION, KIB_OF_A_SUBSCRIPTION = 32, 16  # about twice what they take
 MIB = 1 << 20
 MESSAGE = bytes(32 << 10)
 WRITE_BUFFER = 1 * MIB  # `write_buffer` of liftbridge.net.rpc.limits
