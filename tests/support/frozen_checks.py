@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import frozen
 import pytest
 from calls import publish, subscribe
@@ -29,6 +31,10 @@ def assert_contents(server, expected, *, is_paused=True):
     api = server.api()
     assert (described(api, "paused").paused, described(api, "readonly").readonly) == (is_paused, True)
     until(lambda: subscribe(api, "paused", resume=True)).cancel()
+    # Other servers of a cluster may still be taking over their partitions.
+    for name, partitions in expected["streams"].items():
+        for number in range(len(partitions)):
+            until(partial(subscribe, api, name, partition=number)).cancel()
     assert_streams(until(lambda: frozen.stream_contents(api)), expected["streams"])
     assert until(lambda: frozen.cursor_contents(api)) == expected["cursors"]
 

@@ -55,7 +55,7 @@ def test_mirror_keeps_its_settings_and_follows_its_source(tmp_path, version):
         with FrozenCluster(tmp_path / "target", version, config=config) as servers:
             servers.start_together(*servers.all)
             with sync.connect(servers[0].address) as client:
-                before = client.cluster.streams(["mirror"])["mirror"].settings
+                before = until(lambda: client.cluster.streams(["mirror"])["mirror"].settings)
                 client.cluster.finish_upgrade()
                 # A mirror of 0.3.0 follows only the settings that are equal when it first copies the state.
                 until(lambda: client.cluster.contents(["mirror"])["mirror", 0].mirror_state_time)
