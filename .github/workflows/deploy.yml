@@ -22,7 +22,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          fetch-depth: 0 # the tests build released versions from the history
+          fetch-depth: 0 # the tests build the previous release from the history
       - uses: actions/setup-python@v7
         with:
           python-version: "3.12"

@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          fetch-depth: 0 # the tests build released versions from the history
+          fetch-depth: 0 # the tests build the previous release from the history
       - uses: actions/setup-python@v7
         with:
           python-version: "3.12"
@@ -45,7 +45,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          fetch-depth: 0 # the tests build released versions from the history
+          fetch-depth: 0 # the tests build the previous release from the history
       - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
@@ -59,7 +59,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          fetch-depth: 0 # the tests build released versions from the history
+          fetch-depth: 0 # the tests build the previous release from the history
       - uses: actions/setup-python@v7
         with:
           python-version: "3.12"
@@ -82,7 +82,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          fetch-depth: 0 # the tests build released versions from the history
+          fetch-depth: 0 # the tests build the previous release from the history
       - uses: actions/setup-python@v7
         with:
           python-version: "3.12"
@@ -110,7 +110,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          fetch-depth: 0 # the tests build released versions from the history
+          fetch-depth: 0 # the tests build the previous release from the history
       - uses: actions/setup-python@v7
         with:
           python-version: "3.11"

@@ -22,7 +22,7 @@ LIBRARY_STEPS = {
     "the checks of the library": client_builds.check_library,
 }
 BUILDS = {
-    **{f"release {name}": partial(released.environment, each) for name, each in released.RELEASES.items()},
+    f"release {released.VERSION}": released.environment,
     **{
         f"{name} in {language}": partial(step, language)
         for name, step in LIBRARY_STEPS.items()
@@ -36,7 +36,7 @@ BUILDS = {
 
 
 def main():
-    print("Preparing released versions and other clients, which takes minutes the first time", flush=True)
+    print("Preparing the previous release and other clients, which takes minutes the first time", flush=True)
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         for name, build in [(name, pool.submit(each)) for name, each in BUILDS.items()]:
             error = build.exception()
