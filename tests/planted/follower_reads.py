@@ -14,7 +14,7 @@ FOLLOWER_READS = (
                 "            limit = log.next_offset\n",
             )
         ],
-        run="test_virtual_follower_reads.py::test_member_gets_no_uncommitted_message_of_its_follower",
+        run="test_virtual_commits.py::test_follower_delivers_a_message_only_when_it_is_committed",
     ),
     Bug(
         "follower-sends-past-the-high-watermark",
@@ -27,6 +27,6 @@ FOLLOWER_READS = (
                 "            limit = (<object> replica_log).log.next_offset\n",
             )
         ],
-        run="test_virtual_follower_reads.py::test_member_gets_no_uncommitted_message_of_its_follower",
+        run="test_virtual_commits.py::test_follower_delivers_a_message_only_when_it_is_committed",
     ),
 )

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from virtual_cluster.calls import described, isr, poll_for, refused, send, values
+from virtual_cluster.calls import described, isr, poll_for, refused, send, subscription, values
 from virtual_cluster.disk import LOGS
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import create_on, files_with, form_quiet, leader, start, wait_isr
@@ -31,6 +31,32 @@ async def test_ack_waits_for_the_sync_of_each_replica(cluster, role):
             await send("s1", timeout=2)
     disk.repair()
     assert (await send("s1")).offset == 3
+
+
+@scenario
+async def test_follower_delivers_a_message_only_when_it_is_committed(cluster):
+    """One subscriber waits for the message, and the other comes when the follower already has it."""
+    position = {"readISRReplica": True, "startPosition": "OFFSET", "startOffset": 0}
+
+    async def assert_gets_nothing(call):
+        with trio.move_on_after(0.2):
+            pytest.fail(f"s2 delivers {(await call.receive()).value} before its commit")
+
+    await form_quiet(cluster)
+    await create_on(cluster, "s1", "s2", "s3")
+    await send("s1", b"committed")
+    async with subscription("s2", **position) as early:
+        assert (await early.receive()).value == b"committed"
+        cluster.pause("s3")
+        with refused(StatusCode.DEADLINE_EXCEEDED):
+            await send("s1", b"not yet", timeout=0.2)
+        assert files_with(cluster, "s2", b"not yet")
+        await assert_gets_nothing(early)
+        async with subscription("s2", **position) as late:
+            assert (await late.receive()).value == b"committed"
+            await assert_gets_nothing(late)
+            cluster.resume("s3")
+            assert [(await call.receive()).value for call in (early, late)] == [b"not yet"] * 2
 
 
 @scenario

@@ -22,6 +22,7 @@ from virtual_cluster.calls import (
 from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet, restart, start, stop, wait_isr
+from virtual_cluster.side_streams import MIRROR_SECONDS
 from virtual_cluster.steps import STREAM
 
 from liftbridge.client import StatusCode
@@ -142,7 +143,7 @@ async def test_mirror_of_a_silent_source_does_not_show_a_lag_of_zero(cluster):
     await poll_for(0, lambda: column("mirror_lag"))
     assert "\nliftbridge_mirror_lag_max 0" in target.metrics("m1")
     cluster.pause("s1")
-    await poll_for(-1, lambda: column("mirror_lag"))
+    await poll_for(-1, lambda: column("mirror_lag"), MIRROR_SECONDS)
     assert not (await rpc("m1", "DescribeStreams", streams=[STREAM])).problems  # the connection is still open
     assert "\nliftbridge_mirror_lag" not in target.metrics("m1")
     cluster.resume("s1")
