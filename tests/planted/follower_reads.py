@@ -14,7 +14,7 @@ FOLLOWER_READS = (
                 "            limit = log.next_offset\n",
             )
         ],
-        run="test_virtual_commits.py::test_follower_delivers_a_message_only_when_it_is_committed",
+        run="test_virtual_follower_reads.py::test_member_that_begins_to_read_gets_no_uncommitted_message",
     ),
     Bug(
         "follower-sends-past-the-high-watermark",

@@ -17,7 +17,9 @@ ORDERED_QUEUES = (
     Bug(
         "new-leader-forgets-the-keys-of-open-jobs",
         [Edit("core/queues/stored.py", "state.order.add_without_keys([*jobs.plain, *jobs.tracked])", "pass")],
-        run="test_virtual_ordered_jobs.py::"
-        "test_job_is_repeated_before_its_successor_if_its_worker_dies_with_the_leader",
+        [
+            "tests/core/queues/test_queue_order.py::"
+            "test_retried_dead_jobs_run_after_the_current_job_and_before_the_waiting_ones"
+        ],
     ),
 )

@@ -97,7 +97,7 @@ REVERTED_FIXES = (
     Bug(
         "stuck-disk-keeps-serving",
         [Edit(_FITNESS, "seconds >= self._cluster.timeouts.stuck_disk", "False")],
-        run="test_virtual_disk_faults.py::test_acks_resume_when_syncs_hang whose=leader leader=other",
+        run="test_virtual_disk_faults.py::test_acks_resume_when_syncs_hang whose=controller leader=other",
     ),
     Bug(
         "slow-disk-counts-as-stuck",

@@ -363,6 +363,20 @@ async def test_member_gets_no_uncommitted_message_of_its_follower(cluster):
 
 
 @scenario
+async def test_member_that_begins_to_read_gets_no_uncommitted_message(cluster):
+    async with replicated_stream(cluster) as client:
+        member = await waiting_member(cluster, client, 1)
+        cluster.network.cut(LEADER, CONTROLLER)
+        await send(LEADER, b"uncommitted", ackPolicy=api_pb2.NONE)
+        await poll(lambda: servers.files_with(cluster, FOLLOWER, b"uncommitted"))
+        member.may_start.set()
+        await trio.sleep(0.5)
+        assert member.offsets == [2, 3, 4]
+        cluster.network.heal()
+        await member.expect([2, 3, 4, 5])
+
+
+@scenario
 async def test_member_reads_again_what_an_unclean_election_has_replaced(cluster):
     settings = {"replicas": [LEADER, FOLLOWER, "s4"], "replication_factor": 3, "durability": "standard"}
     async with replicated_stream(cluster, size=5, **settings) as client:

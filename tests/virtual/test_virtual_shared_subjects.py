@@ -23,7 +23,12 @@ async def test_broken_connection_gets_no_share_of_the_messages(cluster, how):
     async with cluster.client(*cluster.others(leader)) as client:
         with within(2, "every message is acked at its first attempt"):
             await publish(client, numbers(11, 40))
-    assert await read_all(cluster, *cluster.others(leader)) == numbers(1, 40)
+    async with nats_subscriber(cluster, "acks") as nats:
+        with within(2, "every message that passes through NATS is acked"):
+            for number in numbers(41, 60):
+                await nats.publish(STREAM, api_pb2.Message(value=b"%d" % number, ackInbox="acks"))
+                assert not api_pb2.Ack.FromString(await nats.receive()).ackError
+    assert await read_all(cluster, *cluster.others(leader)) == numbers(1, 60)
 
 
 @scenario
