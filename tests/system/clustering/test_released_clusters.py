@@ -9,7 +9,7 @@ import frozen
 import pytest
 from frozen import FrozenCluster, FrozenServer
 from frozen_checks import CLEANED, assert_contents, assert_features_continue
-from mirroring import content, write_sources
+from mirroring import content, wait_copied, write_sources
 from operating import Operator
 from queue_calls import Worker
 from servers import described, messages, until
@@ -54,8 +54,9 @@ def test_mirror_keeps_its_settings_and_follows_its_source(tmp_path, version):
         config = write_sources(tmp_path / "sources.yaml", eu={"servers": [source.address]})
         with FrozenCluster(tmp_path / "target", version, config=config) as servers:
             servers.start_together(*servers.all)
+            wait_copied(servers[0], "mirror", 5)
             with sync.connect(servers[0].address) as client:
-                before = until(lambda: client.cluster.streams(["mirror"])["mirror"].settings)
+                before = client.cluster.streams(["mirror"])["mirror"].settings
                 client.cluster.finish_upgrade()
                 # A mirror of 0.3.0 follows only the settings that are equal when it first copies the state.
                 until(lambda: client.cluster.contents(["mirror"])["mirror", 0].mirror_state_time)
