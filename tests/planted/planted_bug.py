@@ -95,13 +95,14 @@ def built(bugs: Iterable[Bug]) -> Iterator[Path]:
                     text = edit._replace(new=edit.new.replace("PLANTED", switch)).applied_to(file.read_text())
                     file.write_text(f"from libc.stdlib cimport getenv\n{text}")
                     extensions.add(edit.extension)
-        for name in ("setup.py", "pyproject.toml", "README.md"):
+        for name in ("setup.py", "pyproject.toml", "README.md", "LICENSE"):
             shutil.copy(ROOT / name, copy)
         for extension in extensions:
             subprocess.run(
                 [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"],
                 cwd=copy,
                 env=os.environ | {"LIFTBRIDGE_QUICK_BUILD": extension, "CFLAGS": "-w"},
+                stdout=subprocess.DEVNULL,
                 check=True,
             )
         yield copy

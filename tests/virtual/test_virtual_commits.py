@@ -35,27 +35,29 @@ async def test_ack_waits_for_the_sync_of_each_replica(cluster, role):
 
 @scenario
 async def test_follower_delivers_a_message_only_when_it_is_committed(cluster):
-    """One subscriber waits for the message, and the other comes when the follower already has it."""
-    position = {"readISRReplica": True, "startPosition": "OFFSET", "startOffset": 0}
+    """It already has the next message when it learns of a commit, and when another subscriber comes."""
+    position = {"readISRReplica": True, "startPosition": "EARLIEST"}
 
-    async def assert_gets_nothing(call):
-        with trio.move_on_after(0.2):
+    async def assert_gets_only(call, *expected):
+        assert tuple([(await call.receive()).value for _ in expected]) == expected
+        with trio.move_on_after(0.1):
             pytest.fail(f"s2 delivers {(await call.receive()).value} before its commit")
 
     await form_quiet(cluster)
     await create_on(cluster, "s1", "s2", "s3")
-    await send("s1", b"committed")
+    await send("s1", b"old")
     async with subscription("s2", **position) as early:
-        assert (await early.receive()).value == b"committed"
-        cluster.pause("s3")
-        with refused(StatusCode.DEADLINE_EXCEEDED):
-            await send("s1", b"not yet", timeout=0.2)
+        await assert_gets_only(early, b"old")
+        cluster.disks["s3"].slow_down(0.3, only=LOGS)
+        await send("s1", b"committed", ackPolicy="NONE")
+        await trio.sleep(0.1)
+        await send("s1", b"not yet", ackPolicy="NONE")
+        await assert_gets_only(early, b"committed")
         assert files_with(cluster, "s2", b"not yet")
-        await assert_gets_nothing(early)
+        cluster.disks["s3"].hang(only=LOGS)
         async with subscription("s2", **position) as late:
-            assert (await late.receive()).value == b"committed"
-            await assert_gets_nothing(late)
-            cluster.resume("s3")
+            await assert_gets_only(late, b"old", b"committed")
+            cluster.disks["s3"].repair()
             assert [(await call.receive()).value for call in (early, late)] == [b"not yet"] * 2
 
 
