@@ -2,7 +2,7 @@
 
 from planted_bug import Bug, Edit
 
-_TEST = "tests/virtual/test_virtual_acked.py::test_live_leader_hands_over_what_it_has_acked"
+_TEST = "test_virtual_acked.py::test_live_leader_hands_over_what_it_has_acked"
 
 ACKED_MESSAGES = (
     Bug(
@@ -14,17 +14,17 @@ ACKED_MESSAGES = (
                 "True",
             )
         ],
-        run="test_virtual_acked.py::test_live_leader_hands_over_what_it_has_acked cause=nats-refused",
+        run=f"{_TEST} cause=nats-refused",
     ),
     Bug(
         "registration-replaces-leader",
         [Edit("core/metadata/replicas.py", " and not self._impaired_transfer:", ":")],
-        [_TEST],
+        run=f"{_TEST} cause=nats-refused",
     ),
     Bug(
         "stuck-leader-keeps-its-tail",
         [Edit("broker/failover/service.py", "await self._replicator.hand_over_all()", "pass")],
-        [_TEST],
+        run=f"{_TEST} cause=journal-syncs-fail",
     ),
     Bug(
         "failed-log-keeps-its-tail",
@@ -35,6 +35,6 @@ ACKED_MESSAGES = (
                 "None",
             )
         ],
-        [_TEST],
+        run=f"{_TEST} cause=log-syncs-fail",
     ),
 )

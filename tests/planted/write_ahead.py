@@ -2,7 +2,6 @@
 
 from planted_bug import Bug, Edit
 
-LIFE_CYCLE = ("tests/virtual/test_virtual_write_ahead.py",)
 DAMAGE = ("tests/virtual/test_virtual_damage.py::test_write_ahead",)
 
 WRITE_AHEAD = (
@@ -14,12 +13,13 @@ WRITE_AHEAD = (
     Bug(
         "stop-keeps-the-write-ahead-log",
         [Edit("broker/datadir/service.py", "await self._clear_write_ahead(self.write_ahead.close)", "pass")],
-        LIFE_CYCLE,
+        run="test_virtual_write_ahead.py::"
+        "test_acked_messages_survive_a_power_failure_and_a_clean_stop_leaves_no_file",
     ),
     Bug(
         "deleted-stream-stays-in-the-write-ahead-log",
         [Edit("broker/datadir/replica_files.py", "self._write_ahead.forget(*keys)", "pass")],
-        LIFE_CYCLE,
+        run="test_virtual_write_ahead.py::test_removed_bytes_leave_the_file removal=deletion",
     ),
     Bug(
         "replay-needs-free-space",
@@ -32,11 +32,11 @@ WRITE_AHEAD = (
                 "            raise OSError('the disk is full')\n",
             )
         ],
-        LIFE_CYCLE,
+        run="test_virtual_write_ahead.py::test_full_disk_does_not_block_the_replay",
     ),
     Bug(
         "commands-ignore-the-write-ahead-log",
         [Edit("broker/offline/directory.py", "    if write_ahead.needs_replay:", "    if False:")],
-        LIFE_CYCLE,
+        run="test_virtual_write_ahead.py::test_commands_say_what_to_do_after_a_power_failure",
     ),
 )
