@@ -5,10 +5,11 @@ have reached the minimum.
 
 Invariants:
 - A survey changes no file and no metadata, here or on the other servers.
-- A server of an earlier release that has a link to this one is in the result, even if its addresses cannot
-  be reached. It takes part in Raft, and could otherwise elect a controller that takes it for stopped.
+- A server of 0.9.0 that has a link to this one is in the result, even if its addresses cannot be reached. It
+  takes part in Raft, and could otherwise elect a controller that takes it for stopped. Earlier releases get
+  no link, and so cannot vote with this server.
 
-Tests: tests/system/clustering/test_minimum_level.py.
+Tests: tests/broker/cluster/test_level_survey.py, tests/system/clustering/test_minimum_level.py.
 """
 
 from __future__ import annotations

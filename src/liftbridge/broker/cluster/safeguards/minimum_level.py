@@ -185,8 +185,8 @@ class MinimumLevelGuard:
                 role = controller.consensus.role
                 role_since = trio.current_time()
             self._search.reason = _WITHOUT_MAJORITY if role.leader is None else _RAISING
-            # The controller knows the level in effect, so it need not be told.
-            old = {Standing.OLD, Standing.UNCLEAR} if controller.is_leader else {Standing.OLD}
+            # With a controller, this server learns the level in effect itself, and need not be told.
+            old = {Standing.OLD} if role.leader is None else {Standing.OLD, Standing.UNCLEAR}
             self._judge(standings, old, book, "That release can still start on this data directory")
             if controller.is_leader:
                 have_leases_ended = trio.current_time() >= role_since + self._session
