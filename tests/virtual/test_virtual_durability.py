@@ -199,6 +199,9 @@ async def test_no_stream_begins_with_one_replica_while_two_of_three_servers_are_
     async with cluster.client("s1") as client:
         with pytest.raises(UnavailableError, match="neither down nor drained"):
             await client.create_stream("new")
+        description = (await rpc("s1", "ExportStream", stream=STREAM, all_state=True)).description
+        with refused(StatusCode.UNAVAILABLE, "neither down nor drained"):
+            await rpc("s1", "PlanRestore", stream="restored", description=description)
         await client.create_stream(STREAM, exist_ok=True)
         await client.create_stream("scratch", durability="standard")
         await client.publish(STREAM, b"bad")

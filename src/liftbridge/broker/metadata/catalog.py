@@ -208,7 +208,7 @@ class StreamCatalog:
         can_store_wanted = state.in_effect(FeatureLevel.SAFE_DEFAULTS)
         if not can_store_wanted and (not named or (is_short and wanted >= durability.REPLICAS)):
             settings = replace(settings, durability=settings.durability or REPLICATED)
-        members = sum(broker.state is not BrokerState.REMOVED for broker in state.brokers.values())
+        members = _member_count(state)
         guarantees = durability.guarantees_for(
             settings, self._config.guarantees_of(settings), state.feature_level
         )
@@ -217,9 +217,8 @@ class StreamCatalog:
         if -1 <= replication_factor <= members:
             state.check_name_is_free(name)
         if is_short:
-            guarantees = durability.while_servers_are_away(
-                settings, guarantees, min(wanted, members), replication_factor
-            )
+            self.check_servers(state, settings, wanted)
+            guarantees = durability.while_servers_are_away(settings, guarantees, min(wanted, members))
         return CreateStreamOperation(
             name=name,
             subject=subject,
@@ -232,6 +231,11 @@ class StreamCatalog:
             more_subjects=tuple(more_subjects),
             wanted_replicas=wanted if is_short and can_store_wanted else 0,
         )
+
+    def check_servers(self, state: ClusterState, settings: StreamSettings, replication_factor: int) -> None:
+        """Raise UNAVAILABLE if too many servers are away for a new stream that grows to this factor."""
+        wanted = durability.named_factor(replication_factor, settings.durability) or durability.REPLICAS
+        durability.check_serving(settings, min(wanted, _member_count(state)), len(self.serving_brokers))
 
     def _with_defaults(
         self, state: ClusterState, name: str, subject: str, settings: StreamSettings
@@ -312,6 +316,10 @@ class StreamCatalog:
             return DeleteStreamOperation(name, state.stream(name).stream_id, request, noted=True)
 
         return _stream(await self._change(deletion))
+
+
+def _member_count(state: ClusterState) -> int:
+    return sum(broker.state is not BrokerState.REMOVED for broker in state.brokers.values())
 
 
 def _stream(outcome: Outcome | None) -> StreamRecord:

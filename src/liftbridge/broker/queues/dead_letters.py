@@ -170,7 +170,8 @@ class DeadLetterStore:
     async def create_stream(self, of: StreamRecord) -> StreamRecord:
         """Return the dead-letter stream of a stream, creating it with the same durability if necessary.
 
-        Dead letters do not wait for servers that are down. The controller adds the missing replicas later.
+        Like any new stream, it begins with the servers that there are, and the controller adds the missing
+        replicas later. Raises MetadataError, with UNAVAILABLE while too few servers remain.
         """
         controller = self._leaders.controller
         name = of.name + DEAD_LETTER_SUFFIX

@@ -186,14 +186,17 @@ class RestoreHandler:
     def _check(self, definition: api_pb2.CreateStreamRequest) -> None:
         if lack := self._replicas.lack_of_room(definition.partitions):
             raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
-        self._controller.catalog.check_creation(
+        catalog, settings = self._controller.catalog, settings_of_request(definition)
+        catalog.check_creation(
             name=definition.name,
             subjects=subjects_of_request(definition),
             group=definition.group,
             partitions=definition.partitions,
-            settings=settings_of_request(definition),
+            settings=settings,
             is_copy=True,
         )
+        # The creation checks this too, but by then the restore has deleted the stream that it replaces.
+        catalog.check_servers(self._controller.state, settings, definition.replicationFactor)
 
     async def begin(
         self, definition: bytes, restore_id: bytes, permission: RecordingPermission

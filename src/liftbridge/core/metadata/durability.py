@@ -48,23 +48,28 @@ def guarantees_for(
 
 
 def while_servers_are_away(
-    settings: StreamSettings, guarantees: DurabilitySettings, replicas: int, serving: int
+    settings: StreamSettings, guarantees: DurabilitySettings, replicas: int
 ) -> DurabilitySettings:
     """Return the guarantees of a new stream that would have `replicas` if no server were down or drained.
 
-    Two replicas need no majority, so one of them could otherwise ack alone until the third is back. A single
-    replica always acks alone, so this raises UNAVAILABLE if fewer than two servers are `serving`.
+    Two replicas need no majority, so one of them could otherwise ack alone until the third is back.
     """
-    if not settings.is_replicated or replicas < REPLICAS:
-        return guarantees
-    if serving < 2:
+    return _needing_two(guarantees) if _needs_majority(settings, replicas) else guarantees
+
+
+def check_serving(settings: StreamSettings, replicas: int, serving: int) -> None:
+    """Raise UNAVAILABLE if such a stream would begin with a single replica, which always acks alone."""
+    if _needs_majority(settings, replicas) and serving < 2:
         raise MetadataError(
             Reason.UNAVAILABLE,
             "a new stream needs two servers that are neither down nor drained, so that it acks no message "
             "with a single copy; start the other servers or end their drains, or accept single copies with "
             "`--durability standard`",
         )
-    return _needing_two(guarantees)
+
+
+def _needs_majority(settings: StreamSettings, replicas: int) -> bool:
+    return settings.is_replicated and replicas >= REPLICAS
 
 
 def _needing_two(guarantees: DurabilitySettings) -> DurabilitySettings:
