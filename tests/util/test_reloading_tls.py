@@ -80,8 +80,11 @@ def test_certificate_and_key_may_share_a_file(tmp_path):
         (clean(OWN) + CHAIN[0].encode("utf-16-le"), "has NUL bytes"),
         (with_mark(OWN + "\n") + with_mark(CHAIN[0]), "has a byte order mark in the middle"),
         (clean(OWN.strip() + CHAIN[0]), "not on a line of its own"),
+        (clean(OWN + CHAIN[0].replace("\n", "\r")), "not on a line of its own"),
+        (clean(f"{OWN}  {CHAIN[0]}"), "not on a line of its own"),
+        (clean(f"{OWN}# issuer{CHAIN[0]}"), "not on a line of its own"),
     ],
-    ids=["UTF-16", "partly UTF-16", "joined with marks", "joined without a line break"],
+    ids=["UTF-16", "partly UTF-16", "with marks", "no line break", "CR", "indented", "after a comment"],
 )
 def test_file_that_would_lose_a_certificate_is_refused(tmp_path, data, cause):
     (tmp_path / "cert.pem").write_bytes(data)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import codecs
 import errno
 import logging
+import re
 import ssl
 from collections.abc import Callable
 from os import PathLike, fspath
@@ -24,6 +25,7 @@ from liftbridge.util.file_watch import FileState, state_of
 # Programs that use the client configure this logger.
 logger = logging.getLogger("liftbridge.client")
 
+_FIRST_LINE = re.compile(rb"(?m)^-----BEGIN [A-Z0-9 ]+-----[ \t]*\r?$")
 # Settable properties of a context, ordered so that each comes after those that it depends on.
 _PROPERTIES = (
     "minimum_version",
@@ -56,6 +58,8 @@ def _check_pem(file: str | PathLike[str]) -> None:
         raise ssl.SSLError(errno.EILSEQ, f"{fspath(file)} has NUL bytes, as UTF-16 and DER do")
     if data.find(codecs.BOM_UTF8, 1) > 0:
         raise ssl.SSLError(errno.EILSEQ, f"{fspath(file)} has a byte order mark in the middle")
+    if data.count(b"-----BEGIN") != len(_FIRST_LINE.findall(data.removeprefix(codecs.BOM_UTF8))):
+        raise ssl.SSLError(errno.EILSEQ, f"{fspath(file)} has a -----BEGIN that is not on a line of its own")
 
 
 def describe_tls_error(error: Exception) -> str:
@@ -65,7 +69,7 @@ def describe_tls_error(error: Exception) -> str:
     if error.reason == "KEY_VALUES_MISMATCH":
         return "key values mismatch: the key does not belong to the first certificate in the file"
     if error.reason in (None, "PEM_LIB"):
-        return "no certificate or key in PEM form, or a -----BEGIN that is not on a line of its own"
+        return "no certificate or key in PEM form"
     return str(error.reason).lower().replace("_", " ")
 
 
