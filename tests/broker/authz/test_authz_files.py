@@ -43,7 +43,7 @@ def test_model_of_the_original_matches_client_resource_and_action(load):
 def test_policy_may_contain_comments_blanks_quotes_and_crlf(load):
     rules = (
         "\ufeff# who may what\r\n\r\n  p ,ann,  orders , Publish\r\n"
-        'p, "a, b", o#1, Publish\n#p, eve, orders, Publish\n'
+        'p,\t"a, b", o#1, Publish\n#p, eve, orders, Publish\n'
     )
     policy = load(rules=rules)
     assert policy.rules == 2

@@ -147,3 +147,10 @@ def test_host_with_a_port_is_refused(tmp_path):
             loaded(tmp_path, HOST=host)
     for host in ("::1", "2001:db8::1"):
         assert loaded(tmp_path, HOST=host).host == host
+
+
+@pytest.mark.parametrize("name", ["LIFTBRIDGE_ENCRYPTION_KEY", "LIFTBRIDGE_CLUSTERING_SECRET"])
+@pytest.mark.parametrize("form", ["${%s}", "$(%s)"])
+def test_secret_that_is_the_name_of_a_variable_gets_a_warning(name, form):
+    (said,) = load(None, {}, {name: form % ("X" * 29)}).warnings
+    assert "has the name of a variable" in said

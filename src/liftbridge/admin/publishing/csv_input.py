@@ -93,7 +93,10 @@ class CsvReader:
                 used = min(rows.line_num, len(lines))
         except csv.Error as error:
             if last or rows.line_num <= len(lines):
-                advice = "a quoted cell must end with a quote, and a quote inside it is written twice"
+                advice = (
+                    "a quoted cell must end with a quote, and a quote inside it is written twice; if "
+                    f"{self._separator!r} does not separate the cells, give --separator"
+                )
                 found.append((self._line + used, ValueError(f"{error}: {advice}")))
         except ValueError as error:
             found.append((self._line + used, error))
@@ -155,6 +158,8 @@ class CsvReader:
         }
 
     def _read_header(self, names: list[str]) -> None:
+        if names[0] == "sep=":
+            raise ValueError("the first row must name the columns; remove the line `sep=`")
         if repeated := [name for name in names if name and names.count(name) > 1]:
             raise ValueError(
                 f"several columns are named {repeated[0]!r}; the first row must name each column once"

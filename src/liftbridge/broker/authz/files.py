@@ -216,6 +216,8 @@ def _row(line: str) -> list[str]:
         return [""]
     separated = _SEPARATOR.match(line)
     separator = separated[1] if separated else ","
+    if separator != "\t":
+        line = re.sub(rf'(?<={separator})\s*\t\s*(?=")', "", line)  # `skipinitialspace` skips no tabs
     (row,) = csv.reader([line], delimiter=separator, skipinitialspace=True, strict=True)
     fields = [field.strip() for field in row]
     # A spreadsheet puts quotes around a comment that contains a comma, so check for `#` again.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import unicodedata
 from collections.abc import Mapping
 from dataclasses import replace
@@ -68,7 +69,7 @@ def load(
     ignored += apply_image_defaults(settings, from_file, environ)
     given = {key: setting for key, setting in settings.items() if setting.value is not None}
     _check_data_dir(given)
-    doubts = _check_texts(given)
+    doubts = _check_texts(given, environ)
     config = _complete(_build(given), given, environ)
     config, memory_warnings = fit_budgets(config, given, memory_limit)
     _check_durations(given)
@@ -103,8 +104,11 @@ def _read(section: str, given: Mapping[str, RawConfigValue]) -> dict[str, Any]:
 
 # Values that would not mean what they seem to
 
+_VARIABLE = re.compile(r"\$[{(]")  # as in a shell, and in Kubernetes
+_UNEXPANDED = "has the name of a variable, which the server does not expand"
 
-def _check_texts(given: Mapping[str, RawConfigValue]) -> list[str]:
+
+def _check_texts(given: Mapping[str, RawConfigValue], environ: Mapping[str, str]) -> list[str]:
     """Refuse values with quotes, which `docker run --env-file` passes on. Return warnings about others."""
     warnings = []
     for key, setting in given.items():
@@ -115,8 +119,10 @@ def _check_texts(given: Mapping[str, RawConfigValue]) -> list[str]:
                 raise ConfigError(f"{where} {stray}, which would be a part of the value; remove it")
             if stray:
                 warnings.append(f"{where} {stray}, which is a part of the value")
-            elif "${" in text:
-                warnings.append(f"{where} has the name of a variable, which the server does not expand")
+            elif _VARIABLE.search(text):
+                warnings.append(f"{where} {_UNEXPANDED}")
+    if _VARIABLE.search(environ.get(MASTER_KEY_VARIABLE, "")):
+        warnings.append(f"{MASTER_KEY_VARIABLE} {_UNEXPANDED}")
     return warnings
 
 

@@ -12,6 +12,7 @@ limited, so that no file is slow to parse, even with aliases.
 from __future__ import annotations
 
 import difflib
+import os
 import re
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
@@ -58,13 +59,10 @@ class _StrictYamlLoader(yaml.SafeLoader):
 def from_file(path: str) -> dict[str, RawConfigValue]:
     """Return the settings of the YAML file at `path`. Raises ConfigError if it cannot be read or parsed."""
     try:
-        data = read_limited(Path(path).expanduser(), MAX_FILE_BYTES)
+        data = read_limited(Path(os.path.expanduser(path)), MAX_FILE_BYTES)  # noqa: PTH111
     except OSError as error:
         raise ConfigError(f"cannot read the configuration file {path}: {error.strerror or error}") from None
-    except (
-        ValueError,
-        RuntimeError,
-    ) as error:  # a path with a NUL in it, or the home directory of an unknown user
+    except ValueError as error:  # a path with a NUL in it
         raise ConfigError(f"cannot read the configuration file {shown(path)}: {error}") from None
     return from_yaml(data, path)
 

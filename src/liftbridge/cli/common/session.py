@@ -34,7 +34,7 @@ def completes(action: argparse.Action, kind: str) -> None:
     action.completes = kind  # type: ignore[attr-defined]
     if kind == "file":
         convert = action.type if callable(action.type) else str
-        # The value stays a text, since it may be a URL. Data in a directory that is named `~` stays in use.
+        # The value stays a text, since it may be a URL. An existing path with a literal `~` is kept.
         action.type = argument(
             lambda text: convert(text if os.path.lexists(text) else os.path.expanduser(text))  # noqa: PTH111
         )
