@@ -31,10 +31,15 @@ def resolve():
 @pytest.mark.parametrize("own, expected", [(None, 60_000_000_000), (0, 0), (7, 7_000_000)])
 async def test_stream_overrides_auto_pause(resolve, own, expected):
     config = {"streams.auto.pause.time": "1m", "streams.auto.pause.disable.if.subscribers": True}
-    assert resolve({}, auto_pause_time_ms=own).auto_pause_time == (expected if own else 0)
+    assert resolve({}, auto_pause_time_ms=own).streams.auto_pause_time == (expected if own else 0)
     settings = resolve(config, auto_pause_time_ms=own)
-    assert (settings.auto_pause_time, settings.auto_pause_disable_if_subscribers) == (expected, True)
-    assert not resolve(config, auto_pause_disable_if_subscribers=False).auto_pause_disable_if_subscribers
+    assert (settings.streams.auto_pause_time, settings.streams.auto_pause_disable_if_subscribers) == (
+        expected,
+        True,
+    )
+    assert not resolve(
+        config, auto_pause_disable_if_subscribers=False
+    ).streams.auto_pause_disable_if_subscribers
 
 
 @pytest.mark.parametrize("policy", ["always", "interval", "never"])
@@ -73,7 +78,7 @@ async def test_stream_override_leaves_other_settings(resolve):
 @pytest.mark.parametrize(("subject", "expected"), [("shop.>", True), (">", False), ("*.created", False)])
 async def test_streams_with_requests_to_all_programs_answer_none(subject, expected):
     settings = settings_of_a_partition({"streams.nats.acks": True}, StreamSettings(), subject)
-    assert settings.nats_acks is expected
+    assert settings.streams.nats_acks is expected
 
 
 async def test_empty_value_is_a_tombstone_if_enabled(resolve):
@@ -110,4 +115,4 @@ async def test_short_retention_shortens_segment_age_and_cleaner_interval(
 ):
     settings = resolve(config, **own)
     assert settings.log.segment_max_age_ns == parse_duration(segment)
-    assert settings.cleaner_interval == parse_duration(cleaner)
+    assert settings.streams.cleaner_interval == parse_duration(cleaner)

@@ -28,9 +28,10 @@ class Fake:
     def __init__(self, number=0, stream=None, *, limit_ms=1000, idle_seconds=0.0, unless_subscribed=False):
         self.stream = stream or SimpleNamespace(name="orders", stream_id=uuid.UUID(int=1), mirror=None)
         self.metadata = SimpleNamespace(id=number, moving=False)
-        self.settings = SimpleNamespace(
+        streams = SimpleNamespace(
             auto_pause_time=limit_ms * MILLISECOND, auto_pause_disable_if_subscribers=unless_subscribed
         )
+        self.settings = SimpleNamespace(streams=streams)
         self.state = ReplicaState.LEADING
         self.closing = False
         self.subscribers = 0
@@ -44,7 +45,7 @@ def test_partition_is_idle_without_messages_and_subscribers():
     assert is_idle(watched)
     watched.subscribers = 1
     assert not is_idle(watched)
-    watched.settings.auto_pause_disable_if_subscribers = False
+    watched.settings.streams.auto_pause_disable_if_subscribers = False
     assert is_idle(watched)
     for change in ({"closing": True}, {"state": ReplicaState.OPENING}, {"state": ReplicaState.OFFLINE}):
         partition = Fake(idle_seconds=9)

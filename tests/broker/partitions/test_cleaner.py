@@ -26,9 +26,8 @@ class Cleaned:
 
     def __init__(self, log=None, interval=INTERVAL, stream=0, at_a_time=10):
         self.settings = SimpleNamespace(
-            cleaner_interval=interval * 10**9,
+            streams=SimpleNamespace(cleaner_interval=interval * 10**9, compact_max_goroutines=at_a_time),
             log=LogOptions() if log is None else log.options,
-            compact_partitions=at_a_time,
         )
         self.stream = SimpleNamespace(stream_id=stream)
         self.replica_log = self

@@ -25,10 +25,7 @@ class PartitionSettings:
 
     Attributes:
         streams: the server's section `streams`, in which each stream setting has its effective value.
-        sync_policy: always, interval or never.
-        compact_partitions: how many partitions of the stream may be compacted at the same time.
-        auto_pause_time: the idle time after which the partition is paused. 0 turns this off.
-        auto_pause_disable_if_subscribers: a partition with subscribers is not paused.
+        sync_policy, sync_interval, sync_bytes: those of `streams`, which Cython reads for each role.
         excluded_subjects: messages whose subject has this prefix are not recorded. Empty for none.
     """
 
@@ -39,13 +36,7 @@ class PartitionSettings:
     sync_bytes: int
     batch_max_messages: int
     batch_max_time: int
-    cleaner_interval: int
-    compact_partitions: int
     max_message_bytes: int
-    check_offsets: bool
-    nats_acks: bool
-    auto_pause_time: int
-    auto_pause_disable_if_subscribers: bool
     excluded_subjects: str
     namespace: str
     own: Collection[str]  # the names of the settings that the stream overrides
@@ -63,13 +54,7 @@ def partition_settings(config: ServerConfig, stream: StreamRecord) -> PartitionS
         sync_bytes=streams.sync_bytes,
         batch_max_messages=config.batch.max_messages,
         batch_max_time=config.batch.max_time,
-        cleaner_interval=streams.cleaner_interval,
         max_message_bytes=config.clustering.replication_max_bytes,
-        check_offsets=streams.concurrency_control,
-        nats_acks=streams.nats_acks,
-        compact_partitions=streams.compact_max_goroutines,
-        auto_pause_time=streams.auto_pause_time,
-        auto_pause_disable_if_subscribers=streams.auto_pause_disable_if_subscribers,
         # A subject with a leading wildcard also matches the servers' internal messages, so exclude them.
         excluded_subjects=f"{config.clustering.namespace}." if wildcard_first else "",
         namespace=config.clustering.namespace,

@@ -45,12 +45,12 @@ def seconds_until_idle(partition: PartitionReplica) -> float:
     The result holds until the partition's role or settings change.
     """
     settings = partition.settings
-    limit = partition.settings.auto_pause_time / 1e9
+    limit = partition.settings.streams.auto_pause_time / 1e9
     if not limit or partition.state is not ReplicaState.LEADING or partition.closing:
         return inf
     if partition.stream.mirror is not None:
         return inf  # a mirror has no publishers that would resume it
-    if settings.auto_pause_disable_if_subscribers and partition.subscribers > 0:
+    if settings.streams.auto_pause_disable_if_subscribers and partition.subscribers > 0:
         return max(limit, RETRY_DELAY)
     remaining = partition.replica_log.active_at + limit - time.monotonic()
     return max(remaining, RETRY_DELAY) if partition.metadata.moving else remaining

@@ -321,7 +321,7 @@ class ReplicaManager:
         acked = (
             stream.partition_subjects(0),
             len(stream.partitions),
-            settings.nats_acks,
+            settings.streams.nats_acks,
             stream.mirror is None,
         )
         is_same = acked == local.acked_subjects

@@ -73,7 +73,7 @@ class PublishRoutes:
             route is None
             or route.stream_id != stream.stream_id.bytes
             or route.partitions != len(stream.partitions)
-            or route.check_offsets != settings.check_offsets
+            or route.check_offsets != settings.streams.concurrency_control
             or route.keyed != stream.settings.is_keyed
             or local.subjects != subjects
             or (route.plain is not None) != is_plain
@@ -86,7 +86,7 @@ class PublishRoutes:
                 local.name,
                 stream.subject.encode(),
                 len(stream.partitions),
-                settings.check_offsets,
+                settings.streams.concurrency_control,
                 internal=stream.name in RESERVED_NAMES,
                 plain=plain_route(settings.namespace, stream) if is_plain else None,
                 private=None if is_copied else plain_route(settings.namespace, stream),

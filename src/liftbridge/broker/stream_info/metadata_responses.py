@@ -254,7 +254,7 @@ class _StreamMetadataCache:
             subject=stream.subject,
             moreSubjects=stream.more_subjects,
             creationTimestamp=stream.creation_ns,
-            ignoresExpectedOffset=not partition_settings(config, stream).check_offsets,
+            ignoresExpectedOffset=not partition_settings(config, stream).streams.concurrency_control,
             keyed=stream.settings.is_keyed,
         ).SerializeToString()
         self._mirror = stream.mirror

@@ -467,7 +467,8 @@ class LogCleaner:
             self._queue = [entry for entry in self._queue if not entry.discarded]
             for position, entry in enumerate(self._queue):
                 partition = entry.partition
-                if self._compacting[partition.stream.stream_id] < partition.settings.compact_partitions:
+                at_a_time = partition.settings.streams.compact_max_goroutines
+                if self._compacting[partition.stream.stream_id] < at_a_time:
                     return self._queue.pop(position)
             await self._queue_changed.wait()
 
@@ -523,4 +524,4 @@ def _has_urgent_size_limit(partition: PartitionReplica) -> bool:
 
 
 def _interval(partition: PartitionReplica) -> float:
-    return partition.settings.cleaner_interval / 1e9
+    return partition.settings.streams.cleaner_interval / 1e9

@@ -78,7 +78,7 @@ def serves_member(partition: PartitionReplica, next_offset: int) -> bool:
     if not (following.follows_closely(partition) and partition.readable) or partition.is_final:
         return False
     settings = partition.settings
-    if settings.auto_pause_time and settings.auto_pause_disable_if_subscribers:
+    if settings.streams.auto_pause_time and settings.streams.auto_pause_disable_if_subscribers:
         return False
     log = partition.log
     begin = max(log.start_offset, partition.metadata.purged, partition.leader_start)

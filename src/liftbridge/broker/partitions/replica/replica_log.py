@@ -491,7 +491,7 @@ class ReplicaLog(ReplicaLogBase):
             last_timestamp=0 if log is None else log.last_timestamp,
             max_message_bytes=settings.max_message_bytes,
             batch_max_messages=settings.batch_max_messages,
-            check_offsets=settings.check_offsets,
+            check_offsets=settings.streams.concurrency_control,
             router=services.router,
             counts=self.counts,
             max_ack_bytes=services.acks.max_payload,
@@ -509,9 +509,9 @@ class ReplicaLog(ReplicaLogBase):
         """Apply the settings that can change while a sink is in use."""
         stream = self.stream
         options = self.settings.log
-        sink.checker.check_offsets = self.settings.check_offsets
+        sink.checker.check_offsets = self.settings.streams.concurrency_control
         sink.acks.commits_before_acks = stream.settings.is_replicated
-        sink.acks.json_name = json.dumps(stream.name).encode() if self.settings.nats_acks else b""
+        sink.acks.json_name = json.dumps(stream.name).encode() if self.settings.streams.nats_acks else b""
         sink.set_keyed(
             None if self._log is None else self._log.keys,
             partition=self.metadata.id,

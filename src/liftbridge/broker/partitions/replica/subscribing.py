@@ -64,8 +64,8 @@ def listening_rules(replica: ReplicaLog) -> tuple[object, ...]:
     return (
         stream.partition_subjects(metadata.id),
         stream.refuses_misplaced_keys and (len(stream.partitions), stream.settings.key_from_subject),
-        settings.nats_acks,
-        settings.check_offsets,
+        settings.streams.nats_acks,
+        settings.streams.concurrency_control,
         metadata.readonly_times,
         metadata.gaps.skips,
         replica.services.answering.shared_acks(stream, metadata.id),
