@@ -57,19 +57,16 @@ LOOKUPS_BY_NAME = {"getattr", "setattr", "hasattr", "attrgetter", "methodcaller"
 Member = ast.FunctionDef | ast.AnnAssign | ast.Assign
 
 
-def check(extension: str) -> list[str]:
-    """Return all problems of one of `EXTENSIONS`."""
-    module = EXTENSIONS[extension]
-    return check_sources(SOURCE, module) + check_compiled(module)
+def check_compiled(*modules: str) -> list[str]:
+    """Return what stubtest finds. The stub may omit what only Cython and tests use.
 
-
-def check_compiled(module: str) -> list[str]:
-    """Return what stubtest finds. The stub may omit what only Cython and tests use."""
+    The stubs import much of the server, so one run for all modules takes hardly longer than one for each.
+    """
     command = [
         sys.executable,
         "-m",
         "mypy.stubtest",
-        module,
+        *modules,
         "--concise",
         "--mypy-config-file=pyproject.toml",
     ]
@@ -619,5 +616,6 @@ def arguments_of(call: ExprNodes.CallNode) -> tuple[int, list[str]] | None:
 
 
 if __name__ == "__main__":
-    found = [problem for extension in sys.argv[1:] or EXTENSIONS for problem in check(extension)]
+    chosen = [EXTENSIONS[extension] for extension in sys.argv[1:] or EXTENSIONS]
+    found = [problem for each in chosen for problem in check_sources(SOURCE, each)] + check_compiled(*chosen)
     sys.exit("\n".join(found) or None)

@@ -1,7 +1,8 @@
 """The calls between Cython and Python match the stubs, and the checker notices those that do not."""
 
 import pytest
-from seam import EXTENSIONS, check, check_sources
+from seam import EXTENSIONS, check_compiled, check_sources
+from seam import SOURCE as PACKAGES
 
 SOURCE = """\
 import collections
@@ -107,7 +108,12 @@ def problems_of(folder, source, stub):
 
 @pytest.mark.parametrize("extension", EXTENSIONS)
 def test_extension_matches_its_stub(extension):
-    assert check(extension) == []
+    assert check_sources(PACKAGES, EXTENSIONS[extension]) == []
+
+
+@pytest.mark.timeout(600)  # mypy analyses most of the source
+def test_compiled_extensions_match_their_stubs():
+    assert check_compiled(*EXTENSIONS.values()) == []
 
 
 def test_correct_example_passes(tmp_path):
