@@ -59,7 +59,7 @@ type QueueClient interface {
 	//
 	//	UNAVAILABLE           the leader changes, or the state cannot be stored now: fetch the metadata and call again
 	//	FAILED_PRECONDITION   "Server not partition leader...": the same. Other texts: queues cannot be used, because
-	//	                      cursors are off, a server is too old, or `ordered` needs an upgrade to be finished
+	//	                      cursors are off
 	//	ABORTED               the lease has ended, or a newer call has the same `worker`: call again if this one is current
 	//	NOT_FOUND             the stream or the partition does not exist, or the stream or the queue was deleted
 	//	INVALID_ARGUMENT      a request breaks a rule of this file
@@ -226,7 +226,7 @@ type QueueServer interface {
 	//
 	//	UNAVAILABLE           the leader changes, or the state cannot be stored now: fetch the metadata and call again
 	//	FAILED_PRECONDITION   "Server not partition leader...": the same. Other texts: queues cannot be used, because
-	//	                      cursors are off, a server is too old, or `ordered` needs an upgrade to be finished
+	//	                      cursors are off
 	//	ABORTED               the lease has ended, or a newer call has the same `worker`: call again if this one is current
 	//	NOT_FOUND             the stream or the partition does not exist, or the stream or the queue was deleted
 	//	INVALID_ARGUMENT      a request breaks a rule of this file

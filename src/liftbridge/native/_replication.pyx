@@ -3,10 +3,10 @@
 
 With keys and many partitions, batches are small, and their fixed cost decides the rate. The steady state therefore runs
 no bytecode. Each rule is implemented once: either here, or in a Python subclass that has the rare cases, such as the
-start of a session, truncation and changes of the ISR. The simulator runs the same state machines.
+start of a session, truncation and changes of the ISR.
 
 The Cython base of a Python class `Foo` is named `FooBase`. Logs, replicas and sockets are used through their Python
-attributes, so tests and the simulator can supply their own. `replication/collaborators.pxi` declares their types.
+attributes, so tests can supply their own. `replication/collaborators.pxi` declares their types.
 
 Offsets and epochs are as described in `core/replication/__init__.py`.
 """

@@ -1026,7 +1026,7 @@ class NotedDeletion(_message.Message):
     def __init__(self, name: _Optional[str] = ..., index: _Optional[int] = ...) -> None: ...
 
 class ClusterSnapshot(_message.Message):
-    __slots__ = ("version", "applied_index", "streams", "deleted_stream_ids", "groups", "brokers", "feature_level", "balancing", "deletions", "inherited_level", "upgraded_index")
+    __slots__ = ("version", "applied_index", "streams", "deleted_stream_ids", "groups", "brokers", "feature_level", "balancing", "deletions", "upgraded_index")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     STREAMS_FIELD_NUMBER: _ClassVar[int]
@@ -1036,7 +1036,6 @@ class ClusterSnapshot(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     BALANCING_FIELD_NUMBER: _ClassVar[int]
     DELETIONS_FIELD_NUMBER: _ClassVar[int]
-    INHERITED_LEVEL_FIELD_NUMBER: _ClassVar[int]
     UPGRADED_INDEX_FIELD_NUMBER: _ClassVar[int]
     version: int
     applied_index: int
@@ -1047,9 +1046,8 @@ class ClusterSnapshot(_message.Message):
     feature_level: int
     balancing: bool
     deletions: _containers.RepeatedCompositeFieldContainer[NotedDeletion]
-    inherited_level: int
     upgraded_index: int
-    def __init__(self, version: _Optional[int] = ..., applied_index: _Optional[int] = ..., streams: _Optional[_Iterable[_Union[StreamState, _Mapping]]] = ..., deleted_stream_ids: _Optional[_Iterable[bytes]] = ..., groups: _Optional[_Iterable[_Union[GroupState, _Mapping]]] = ..., brokers: _Optional[_Iterable[_Union[BrokerRecord, _Mapping]]] = ..., feature_level: _Optional[int] = ..., balancing: bool = ..., deletions: _Optional[_Iterable[_Union[NotedDeletion, _Mapping]]] = ..., inherited_level: _Optional[int] = ..., upgraded_index: _Optional[int] = ...) -> None: ...
+    def __init__(self, version: _Optional[int] = ..., applied_index: _Optional[int] = ..., streams: _Optional[_Iterable[_Union[StreamState, _Mapping]]] = ..., deleted_stream_ids: _Optional[_Iterable[bytes]] = ..., groups: _Optional[_Iterable[_Union[GroupState, _Mapping]]] = ..., brokers: _Optional[_Iterable[_Union[BrokerRecord, _Mapping]]] = ..., feature_level: _Optional[int] = ..., balancing: bool = ..., deletions: _Optional[_Iterable[_Union[NotedDeletion, _Mapping]]] = ..., upgraded_index: _Optional[int] = ...) -> None: ...
 
 class Cursor(_message.Message):
     __slots__ = ("stream", "partition", "cursor_id", "offset", "stream_id", "after_deletion", "copied")

@@ -13,7 +13,7 @@ import anyio
 import anyio.to_thread
 
 from liftbridge.client import Client as AsyncClient
-from liftbridge.client.errors import NotFoundError, StreamExistsError, UnsupportedError
+from liftbridge.client.errors import NotFoundError, StreamExistsError
 from liftbridge.client.lowlevel import run_with
 from liftbridge.client.sync import Ack, Client, Message, Outgoing
 from liftbridge.protocol.keys import is_valid_key
@@ -146,11 +146,7 @@ async def _publish(client: AsyncClient, stream: str, messages: Collection[bytes 
 async def _create_for(client: AsyncClient, stream: str, messages: Collection[bytes | Outgoing]) -> None:
     """Create a stream that is keyed if the messages have keys, and a keyed stream would accept those."""
     keys = [message.key for message in messages if isinstance(message, Outgoing) and message.key]
-    if keys and all(map(is_valid_key, keys)):
-        with suppress(UnsupportedError):  # the server may be an older program in another environment
-            await client.create_stream(stream, keyed=True)
-            return
-    await client.create_stream(stream)
+    await client.create_stream(stream, keyed=True if keys and all(map(is_valid_key, keys)) else None)
 
 
 async def _wait_for(

@@ -169,7 +169,7 @@ class CursorStore:
         try:
             await self._write(number, batch.cursor_id, accepted)
         except MessageNotStoredError as error:
-            # Older clients expect INTERNAL. A member should retry, as the leader may soon be replaced.
+            # The original's clients expect INTERNAL. A member should retry, as the leader may be replaced.
             raise _not_stored(error, Reason.UNAVAILABLE if batch.as_owner else Reason.INTERNAL) from error
         return refusals
 

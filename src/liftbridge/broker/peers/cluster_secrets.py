@@ -1,8 +1,8 @@
 """The secrets with which the servers of a cluster authenticate their messages to each other.
 
 A message carries an HMAC in its field `proof`, which is empty without a secret. While a cluster changes its
-secret, a server cannot know which one a receiver has, so it proves both: the old one in `proof`, which is all
-that releases before 0.9.0 read, and the new one in `new_proof`.
+secret, a server cannot know which one a receiver has, so it proves both: the old one in `proof`, and the new
+one in `new_proof`.
 
 Invariants:
 - A server without an old secret accepts only a proof of its current one.

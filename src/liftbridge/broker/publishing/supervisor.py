@@ -126,7 +126,8 @@ class LaneSupervisor(LaneSupervisorBase):
     def explain_timeout(self, lane: PublishLane) -> str:
         """Return why the parts of a lane get no response.
 
-        The text omits the stream's name, because released clients match error texts and could misread it.
+        The text omits the stream's name, because clients of the original Liftbridge match error texts, and
+        could misread it.
         """
         if (stream := self._stream_of(lane)) is None:
             return "no stream has acked the message"

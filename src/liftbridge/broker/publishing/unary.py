@@ -209,8 +209,8 @@ class UnaryPublishHandler:
     def status_of(self, call: PublishCall, answer: bytes, stream: str) -> RpcFailedError:
         """Convert an error response of the pipeline to the status of a unary call.
 
-        The stream name is added only for unary calls. Released clients match on the error text of
-        `PublishAsync`, and a stream name in that text could cause a false match.
+        The stream name is added only for unary calls. Clients of the original Liftbridge match on the error
+        text of `PublishAsync`, and a stream name in that text could cause a false match.
         """
         error = api_pb2.PublishResponse.FromString(answer[PREFIX_SIZE:]).asyncError
         status = _STATUS_OF_ERROR.get(error.code, Reason.UNKNOWN)

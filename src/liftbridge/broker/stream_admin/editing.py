@@ -40,7 +40,7 @@ from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
-# Why retention cannot free a full disk; empty if nothing prevents it. Versions up to 0.7.0 decline this.
+# Why retention cannot free a full disk; empty if nothing prevents it.
 TRY_RETENTION = PeerRequest("streams.try_retention", internal_pb2.AwaitPartitions, TEXT)
 # How long a server with a full disk waits for retention to fail. It fails at once, but may succeed slowly.
 RETENTION_TIMEOUT = 1.5

@@ -268,7 +268,8 @@ class SubscriptionHandler:
         except MetadataError as error:
             if error.code is not Reason.RESOURCE_EXHAUSTED:
                 raise
-            raise rpc_error(Reason.INTERNAL, error.text) from error  # older clients would see a normal end
+            # Clients of the original Liftbridge would take that code for the normal end.
+            raise rpc_error(Reason.INTERNAL, error.text) from error
 
 
 def _is_for_member(context: CallContext) -> bool:

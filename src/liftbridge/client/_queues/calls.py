@@ -30,7 +30,6 @@ from liftbridge.client.errors import (
     StreamDeletedError,
     UnauthenticatedError,
     UnavailableError,
-    UnsupportedError,
 )
 from liftbridge.client.options import Options
 from liftbridge.client.values import StreamInfo
@@ -185,8 +184,6 @@ class ReconnectingWorkerCall:
         return True
 
     def _mark_live(self, response: queue_pb2.WorkResponse) -> None:
-        if self.opening.ordered and not response.opened.ordered:
-            raise UnsupportedError.of(Reason.UNIMPLEMENTED, "the leader does not know ordered queues")
         self.live = True
         self.holdings.reserve_seconds = response.opened.reserve_ms / 1000
         response.received = response.received or 1

@@ -164,7 +164,7 @@ class ClientWorkQueueMixin:
 
         Raises:
             NotFoundError: The stream does not exist, or the stream or the queue was deleted.
-            UnsupportedError: The server does not support work queues, or ordered ones.
+            UnsupportedError: The server does not support work queues.
             RpcError: With FAILED_PRECONDITION, if cursors are disabled.
             ValueError: A number is out of range.
         """

@@ -16,7 +16,7 @@ restore.
 
 A key is erased up to an offset. Each replica compacts at its own pace, and backups keep what all replicas
 have removed, so no list of offsets would cover its messages. The metadata keeps hashes of the key instead.
-An entry of `keys` belongs to an erased offset, which is the form that older servers know, and an entry of
+An entry of `keys` belongs to an erased offset, which is the form that old journals contain, and an entry of
 `whole_keys` stands alone.
 
 The metadata also lists the ranges of lost offsets that an operator has given up. A replica that lacks them

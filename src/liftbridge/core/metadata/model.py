@@ -255,7 +255,7 @@ class MirrorSyncState:
         subjects: the source's subjects when last copied. Changes to them are applied to the mirror.
         own: the names of the settings that the mirror overrides instead of copying them.
         state_ns: the time up to which the source's consumer state has been copied; 0 if it never was.
-        all_state: whether the source exports all consumer state. Older versions export only cursors.
+        all_state: whether the source exports all consumer state. Only 0.9.0 reads this, after a rollback.
         dead_letters: whether this stream's dead letters are mirrored too, in the stream `<name>.dead`.
         erasures: by partition, how many erasures of the source were applied. Trailing zeros are omitted.
     """

@@ -7,8 +7,8 @@
 #
 # A message is a sequence of records. Each starts with a byte for its kind, followed by fields of fixed size, little
 # endian. Batches are not part of a message: a data record says how many bytes follow the message, and both ends pass
-# these on unchanged. The leader may send the beginning of these bytes in advance, in pieces that
-# each have a record of their own. The message after the data record then has only the rest.
+# these on unchanged. The leader may send the beginning of these bytes in advance, in pieces that each have a record
+# of their own. The message after the data record then has only the rest.
 #
 # `ReplicationDataMessage.sent` and `FetchPosition.leader_time` are the same for all partitions of a link and must be
 # sent even when it is idle, so they have separate records. The leader sends its clock, and the follower echoes it after

@@ -143,7 +143,7 @@ cdef class AckRouter(LocalAckSink):
         """
         larger = self.in_nats(limit)
         if len(larger) != 1:
-            fail_messages(larger, "OUTCOME_UNKNOWN", with_advice("OUTCOME_UNKNOWN", cause))
+            fail_messages(larger, "OUTCOME_UNKNOWN", text_with_advice("OUTCOME_UNKNOWN", cause).decode())
             return
         responses, number = larger[0]
         stream = route_of_unacked(responses, number).name
@@ -152,7 +152,7 @@ cdef class AckRouter(LocalAckSink):
             if owner is responses and other > number and route_of_unacked(owner, other).name == stream
         ]
         fail_messages(larger, "MESSAGE_TOO_LARGE", cause)
-        fail_messages(later, "PUBLISH_AGAIN", with_advice("PUBLISH_AGAIN", behind))
+        fail_messages(later, "PUBLISH_AGAIN", text_with_advice("PUBLISH_AGAIN", behind).decode())
 
     def refuse_subject(self, bytes subject, str cause) -> None:
         """Fail the unacked messages to a subject that NATS has refused. If the stream has acked any message since the
@@ -167,7 +167,7 @@ cdef class AckRouter(LocalAckSink):
             # With `nats-plain`, NATS may have refused only the plain copy, so the message may be stored.
             reason = "OUTCOME_UNKNOWN" if route.acked or route.marks is not None else "INTERNAL"
             route.acked = False
-            fail_messages(messages, reason, with_advice(reason, cause))
+            fail_messages(messages, reason, text_with_advice(reason, cause).decode())
 
 
 cdef int fail_messages(list messages, str reason, str text) except -1:
