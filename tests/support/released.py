@@ -1,7 +1,8 @@
-"""The released versions of the server, built from the history of this repository.
+"""The previous release of the server, built from the history of this repository.
 
-Each is built once per interpreter (`build_cache.py`). A server runs one with `environment()`, on the
-interpreter and the packages of the tests.
+It is built once per interpreter (`build_cache.py`). A server runs it with `environment()`, on the interpreter
+and the packages of the tests. Tests build no earlier release, but open their data (`frozen.py`). Benchmarks,
+and the program that freezes that data, can build any commit.
 """
 
 from __future__ import annotations
@@ -23,21 +24,9 @@ from suites import require_extended
 from waiting import until
 
 ROOT = Path(__file__).parents[2]
-RELEASES = {
-    "0.1.0": "b2ea1f6",
-    "0.2.0": "820495f",
-    "0.3.0": "d92c7d8",
-    "0.4.0": "6590698",
-    "0.5.0": "1c35a43",
-    "0.6.0": "47171e5",
-    "0.7.0": "ad68ae3",
-    "0.8.0": "3fc7111",
-    "0.9.0": "a6aa69d",
-}
-# The releases from which servers can be upgraded one at a time, and to which they can go back.
-ROLLING = ["0.9.0"]
+# The release from which servers can be upgraded one at a time, and to which they can go back.
 VERSION = "0.9.0"
-LATEST = RELEASES[VERSION]
+LATEST = "a6aa69d"
 # Read at import, because `prebuild.py` has threads and `sysconfig` returns None while another one loads it.
 _ABI = sysconfig.get_config_var("SOABI")
 
@@ -59,7 +48,7 @@ def require_commit(commit: str) -> None:
     """Skip the test if a commit is missing, as in a source distribution or a shallow clone.
 
     Where the variable CI is set, a clone that lacks the commit fails the test, because a run without the
-    released versions would otherwise pass unnoticed.
+    previous release would otherwise pass unnoticed.
     """
     if not (ROOT / ".git").exists():
         pytest.skip(f"there is no repository to take commit {commit} from")
@@ -78,16 +67,13 @@ def stored_files(server) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in paths if not any(map(path.is_relative_to, own))}
 
 
-def assert_refuses(server, version: str = VERSION) -> None:
-    """A released version does not start on the directory of a stopped server, and changes no data."""
+def assert_refuses(server) -> None:
+    """The previous release does not start on the directory of a stopped server, and changes no data."""
     before, first_line = stored_files(server), len(server.lines)
-    server.environment = environment(RELEASES[version])
+    server.environment = environment()
     server.spawn()
     assert server.wait_end() != 0
-    advice = (
-        "start the version that wrote it" if version < "0.4.0" else "Nothing was changed; start liftbridge"
-    )
-    until(lambda: advice in "".join(server.lines[first_line:]))
+    until(lambda: "Nothing was changed; start liftbridge" in "".join(server.lines[first_line:]))
     assert stored_files(server) == before
 
 
