@@ -24,8 +24,8 @@ help:
 	@echo "make clean   remove all build output and .venv, but keep ./data"
 	@echo
 	@echo "Longer tests, benchmarks and packaging:"
-	@echo "make test-all  make test, then all other tests, with old releases, other clients and a browser"
-	@echo "make test-long  soak tests at full length, and upgrades and rollbacks of each released version"
+	@echo "make test-all  make test, then all other tests, with the previous release, other clients and a browser"
+	@echo "make test-long  soak tests at full length, and upgrades and rollbacks at each stage"
 	@echo "make mutants  list the mutations of MUTANTS='liftbridge.core.raft.quorum.*' that no test detects"
 	@echo "make torture test the log under kills, disk errors and power loss, for about an hour"
 	@echo "make sim     run the Raft core in SEEDS=10000 simulated clusters"
