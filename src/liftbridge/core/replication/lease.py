@@ -12,11 +12,13 @@ arrived, that it is still the controller. The broker counts a response only once
 metadata as the controller had, so a broker that was fenced knows which leaderships it has lost.
 
 While a controller is being elected, a leader continues as long as all other in-sync and eligible replicas
-confirm within the lease duration that they follow it. Unless the election is unclean, the next leader is one
-of those replicas and stops following first. After an unclean election, two leaders may act for at most the
-duration of the lease. Components that cannot tolerate this first wait for the latest metadata, as
-`broker/cursors/store.py` does. A leader that proposes its own successor may learn of the result
-seconds later, so it gives up the lease of that partition first (`LeaderStateMachine.expect_replacement`).
+confirm within the lease duration that they follow it. The next leader is one of those replicas, unless the
+election is unclean, and stops following first, so the old one commits nothing more. However, a confirmation
+may come just before an election, so two leaders may act for at most the duration of the lease. Only a stream
+with the durability `standard` then acks messages that can be lost. Components that cannot tolerate the
+overlap first wait for the latest metadata, as `broker/cursors/store.py` does. A leader that proposes its own
+successor may learn of the result seconds later, so it gives up the lease of that partition first
+(`LeaderStateMachine.expect_replacement`).
 
 Invariant: a response extends the lease from the time of its request, never from its arrival. Likewise, a
 fetch position counts from the time at which the leader sent the last message that the follower had received.
