@@ -238,3 +238,17 @@ async def test_lagging_server_does_not_deny_that_a_new_stream_exists(cluster):
         for name in leader, lagging:
             (found,) = (await rpc(name, "FetchMetadata", streams=["new"])).streamMetadata
             assert not found.error, f"{name} denies that the stream exists"
+
+
+@scenario
+async def test_new_stream_is_described_although_its_leader_has_not_learned_of_it(cluster):
+    await cluster.form()
+    controller = await prepare(cluster, "controller")
+    lagging = cluster.others(controller)[0]
+    cluster.disks[lagging].delay_journal(1)
+    async with cluster.client(controller) as client, trio.open_nursery() as tasks:
+        tasks.start_soon(partial(client.create_stream, "new", partitions=3))
+        await trio.sleep(0.2)
+        partitions = (await client.cluster.streams(["new"]))["new"].partitions
+        reasons = [each.problem.reason for each in partitions.values() if each.problem]
+        assert (list(partitions), reasons.count("no server leads it yet")) == ([0, 1, 2], 1)

@@ -46,22 +46,26 @@ class StreamDescriber:
         for each in answers.values():
             response.MergeFrom(each)
         merge_followers(response)
-        explained = {
-            (each.stream, each.partition)
-            for each in response.problems
-            if each.problem.cause == StatusCondition.ELECTION_WAITS.label
-        }
+        described = {(each.stream, number) for each in response.streams for number in each.partitions}
+        causes = {(each.stream, each.partition): each.problem.cause for each in response.problems}
+        listed = {name for name, _ in (*described, *causes)}
         for name in request.streams or list(self._state.streams):
-            stream = self._state.streams.get(name)
-            async for metadata in in_slices(() if stream is None else stream.partitions):
-                if len(response.problems) >= MAX_LISTED or stream is None:
-                    break
-                if (name, metadata.id) in explained:
+            if (stream := self._state.streams.get(name)) is None:
+                continue
+            async for metadata in in_slices(stream.partitions):
+                if len(response.problems) >= MAX_LISTED and name in listed:
+                    break  # a stream without any entry would seem not to exist
+                listed.add(name)
+                key, leader = (name, metadata.id), metadata.leader
+                if causes.get(key) == StatusCondition.ELECTION_WAITS.label:
                     continue
-                if not metadata.leader and (problem := metadata_problem(stream, metadata)) is not None:
+                if not leader and (problem := metadata_problem(stream, metadata)) is not None:
                     response.problems.append(partition_problem(name, metadata.id, problem, self._broker))
-                elif reason := silent.get(metadata.leader):
-                    reason = f"its leader {metadata.leader} does not answer {self._broker}: {reason}"
+                elif reason := silent.get(leader):
+                    reason = f"its leader {leader} does not answer {self._broker}: {reason}"
+                    _add_unknown_offsets(response, name, metadata.id, reason, self._broker)
+                elif key not in described and key not in causes:
+                    reason = "no server leads it yet"
                     _add_unknown_offsets(response, name, metadata.id, reason, self._broker)
         return response
 
@@ -85,8 +89,9 @@ class StreamDescriber:
                     add_follower(response, partition)
                     continue
                 if partition in doubtful:
-                    reason = f"{self._broker} cannot confirm that it still leads the partition"
-                    _add_unknown_offsets(response, name, metadata.id, reason, self._broker)
+                    if len(response.problems) < MAX_LISTED:
+                        reason = f"{self._broker} cannot confirm that it still leads the partition"
+                        _add_unknown_offsets(response, name, metadata.id, reason, self._broker)
                     continue
                 if not entry.partitions:
                     entry.settings.CopyFrom(settings_in_effect(stream, partition.settings))
@@ -117,6 +122,5 @@ def _add_unknown_offsets(
     response: cluster_pb2.DescribeStreamsResponse, stream: str, partition_id: int, reason: str, broker: str
 ) -> None:
     """Report that the offsets of a partition are unknown."""
-    if len(response.problems) < MAX_LISTED:
-        problem = cluster_pb2.Problem(cause=StatusCondition.SILENT.label, reason=reason, broker=broker)
-        response.problems.add(stream=stream, partition=partition_id, problem=problem)
+    problem = cluster_pb2.Problem(cause=StatusCondition.SILENT.label, reason=reason, broker=broker)
+    response.problems.add(stream=stream, partition=partition_id, problem=problem)
