@@ -35,7 +35,7 @@ from mirroring import wait_copied, write_sources
 from operating import Operator
 from queue_calls import Worker, call, fail, wait_figures
 from s3_server import S3
-from servers import Servers, metadata, until
+from servers import Servers, metadata, stop_together, until
 
 from liftbridge.broker.datadir.boot_marker import boot_id
 from liftbridge.proto import api_pb2, cluster_pb2
@@ -281,13 +281,6 @@ class Filler:
         self._api.PauseStream(api_pb2.PauseStreamRequest(name="paused"), timeout=TIMEOUT)
 
 
-def stop_together(servers, number):
-    for server in servers.all:
-        server.process.send_signal(number)
-    for server in servers.all:
-        server.wait_end()
-
-
 def freeze_backups(release, server, filler):
     directory, url = release.directory / "backups", "s3://bucket/all"
     directory.mkdir()
@@ -315,14 +308,14 @@ def freeze_cluster(release, source):
             wait_copied(servers[0], "mirror", 5)
         expected = filler.contents()
         filler.pause()
-        stop_together(servers, signal.SIGKILL)
+        stop_together(*servers.all, number=signal.SIGKILL)
         release.archive("crashed-cluster", release.directory / "cluster", expected)
         servers.start_together(*servers.all)
         for stream in expected["streams"].keys() - {"paused", "alone"}:
             for partition in range(len(expected["streams"][stream])):
                 servers.leader_of(stream, partition)
                 servers.wait_in_sync(stream, 3, partition)
-        stop_together(servers, signal.SIGTERM)
+        stop_together(*servers.all)
         release.archive("cluster", release.directory / "cluster", expected)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import signal
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -182,3 +183,11 @@ def messages(api: Api, stream: str, count: int, partition: int = 0, **fields: An
 def values(api: Api, stream: str, count: int, partition: int = 0, **fields: Any) -> Sequence[bytes]:
     """Return the values of the first messages of a partition."""
     return [message.value for message in messages(api, stream, count, partition, **fields)]
+
+
+def stop_together(*servers: Server, number: int = signal.SIGTERM) -> None:
+    """Send a signal to all servers before waiting for the end of any."""
+    for server in servers:
+        server.process.send_signal(number)
+    for server in servers:
+        server.wait_end()

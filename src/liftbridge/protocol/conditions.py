@@ -77,7 +77,7 @@ class StatusCondition(enum.Enum):
     TASK_FAILED = (SERVER, WARNING, "a task that has failed with an unexpected error",
         "the server keeps running; report this bug with the traceback from its log")
     POLICY_REFUSED = SERVER, FAULT, "a new policy that it cannot use", _CORRECT_FILE
-    TOKENS_REFUSED = SERVER, FAULT, "new tokens that it cannot use", _CORRECT_FILE
+    TOKENS_REFUSED = SERVER, FAULT, "a new token file that it cannot use", _CORRECT_FILE
     CERTIFICATE_REFUSED = SERVER, FAULT, "a new certificate that it cannot use", _CORRECT_FILE
     MIRROR_SOURCES = SERVER, FAULT, "a file of mirror sources that it cannot use", "correct the file"
 

@@ -18,24 +18,21 @@ GREET = PeerRequest("greet", TEXT, TEXT)
 
 
 class Network:
-    """Servers with the given links. Each of `old` has no detours, like the releases up to 0.5.0.
+    """Servers with the given links.
 
     Attributes:
         sent: the links on which requests were sent, as pairs of letters.
         losing: the links that are lost after a request has been handled.
     """
 
-    def __init__(self, nursery, *links, old=""):
+    def __init__(self, nursery, *links):
         self.links, self.active = {frozenset(each) for each in links}, {*"".join(links)}
         self.sent, self.losing, self.greeted, self.routers = [], set(), [], {}
         for name in sorted(self.active):
             send, linked = partial(self._send, name), partial(self._linked, name)
-            if name in old:
-                router = RequestRouter(name, send, linked, None)
-            else:
-                detours = DetourTable(send, linked, tuple, lambda name=name: self.active - {name})
-                router = RequestRouter(name, detours.send, detours.linked, None)
-                nursery.start_soon(detours.run, router)
+            detours = DetourTable(send, linked, tuple, lambda name=name: self.active - {name})
+            router = RequestRouter(name, detours.send, detours.linked, None)
+            nursery.start_soon(detours.run, router)
             router.serve(GREET, partial(self._greet, name))
             self.routers[name] = router
 
@@ -62,8 +59,8 @@ class Network:
 
 @pytest.fixture
 def network(nursery, autojump_clock):
-    async def settled(*links, old=""):
-        made = Network(nursery, *links, old=old)
+    async def settled(*links):
+        made = Network(nursery, *links)
         await trio.sleep(2)
         return made
 
@@ -90,9 +87,8 @@ async def test_detour_is_taken_only_without_a_link(network):
     assert (await net.ask("a", "b"), net.sent) == ("b hi", ["ab"])
 
 
-async def test_older_server_is_a_destination_but_never_in_the_middle(network):
-    net = await network("ac", "cb", "ad", "db", old="bd")
-    assert (await net.ask("a", "b"), net.sent) == ("b hi", ["ac", "cb"])
+async def test_unknown_request_is_declined_through_a_detour(network):
+    net = await network("ac", "cb")
     assert (await net.ask("a", "b", PeerRequest("new", TEXT, TEXT))).declined
 
 

@@ -2,11 +2,6 @@
  * Injects failing writes, slow and failing syncs, and a wrong wall clock into a real server, through LD_PRELOAD.
  * Each call reads the active faults from the mapped file CHAOS_MACHINE, so a test can change them at any time.
  *
- * It can also model a disk with a limited rate of requests and bytes, such as a cloud volume. A sync then queues the
- * pages that were written since the last one, with one request per file and 256 KiB. It returns when the disk has
- * served its queue up to these requests, and does not reach the real disk. Metadata and the kernel's own writeback
- * cost nothing.
- *
  * Only files below CHAOS_ROOT are affected. The monotonic clock stays correct, as on a real machine.
  */
 #define _GNU_SOURCE
@@ -14,7 +9,6 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
-#include <pthread.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -32,8 +26,6 @@ struct faults {
     int32_t sync_error;  /* errno of syncs, 0, or HANGS to block them */
     int32_t sync_delay;  /* microseconds that each sync takes in addition */
     int32_t lacks_space; /* whether the disk reports no free space, and only the metadata can be written */
-    int32_t requests;    /* per second of a limited disk, or 0 */
-    int32_t bytes;       /* per second of that disk */
 };
 
 #define HANGS (-1)
@@ -83,76 +75,12 @@ static int write_error(int fd)
     return fails(fd, faults->lacks_space && is_affected(fd, "/streams/") ? ENOSPC : faults->write_error);
 }
 
-#define DESCRIPTORS 65536
-#define PAGE 4096
-#define REQUEST_BYTES (256 << 10)
-
-/* The last range of unsynced pages of each file, and the number of pages in earlier ranges. */
-static struct { int64_t first, end, earlier; } dirty[DESCRIPTORS];
-static int highest_dirty;
-static double busy_until;
-static pthread_mutex_t queue_lock = PTHREAD_MUTEX_INITIALIZER;
-
-static void record_write(int fd, int64_t at, size_t size)
-{
-    int64_t first = at / PAGE, end = (at + size + PAGE - 1) / PAGE;
-    if (!faults->requests || fd < 0 || fd >= DESCRIPTORS)
-        return;
-    pthread_mutex_lock(&queue_lock);
-    if (first > dirty[fd].end || end < dirty[fd].first) {
-        dirty[fd].earlier += dirty[fd].end - dirty[fd].first;
-        dirty[fd].first = dirty[fd].end = first;
-    }
-    if (first < dirty[fd].first)
-        dirty[fd].first = first;
-    if (end > dirty[fd].end)
-        dirty[fd].end = end;
-    if (fd > highest_dirty)
-        highest_dirty = fd;
-    pthread_mutex_unlock(&queue_lock);
-}
-
-/* Queues the dirty pages of a range of descriptors, and waits until the limited disk has written them. */
-static void write_back(int first, int last)
-{
-    struct timespec clock;
-    double now, wait;
-    clock_gettime(CLOCK_MONOTONIC, &clock);
-    now = clock.tv_sec + clock.tv_nsec / 1e9;
-    pthread_mutex_lock(&queue_lock);
-    if (busy_until < now)
-        busy_until = now;
-    for (int fd = first; fd <= last && fd <= highest_dirty; fd++) {
-        int64_t bytes = (dirty[fd].earlier + dirty[fd].end - dirty[fd].first) * PAGE;
-        double for_requests = (double)((bytes + REQUEST_BYTES - 1) / REQUEST_BYTES) / faults->requests;
-        double for_bytes = (double)bytes / faults->bytes;
-        busy_until += for_requests > for_bytes ? for_requests : for_bytes;
-        dirty[fd].first = dirty[fd].end = dirty[fd].earlier = 0;
-    }
-    wait = busy_until - now;
-    pthread_mutex_unlock(&queue_lock);
-    usleep(wait * 1e6);
-}
-
 static int sync_error(int fd)
 {
-    if (faults->sync_delay && is_affected(fd, "")) {
-        if (faults->requests)
-            write_back(fd, fd);
+    if (faults->sync_delay && is_affected(fd, ""))
         usleep(faults->sync_delay);
-    }
     return fails(fd, faults->sync_error);
 }
-
-/* Releases up to 0.7.0 call syncfs and sync_file_range. */
-static int sync_all_error(int fd)
-{
-    if (faults->requests)
-        write_back(0, DESCRIPTORS);
-    return sync_error(fd);
-}
-
-#define pwrite_error(fd) (record_write(fd, at, size), write_error(fd))
 
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
 #define WRAP(kind, result, name, parameters, arguments)     \
@@ -165,23 +93,14 @@ static int sync_all_error(int fd)
     }
 
 WRAP(write_error, ssize_t, write, (int fd, const void *data, size_t size), (fd, data, size))
-WRAP(pwrite_error, ssize_t, pwrite, (int fd, const void *data, size_t size, off_t at), (fd, data, size, at))
-WRAP(pwrite_error, ssize_t, pwrite64, (int fd, const void *data, size_t size, off64_t at), (fd, data, size, at))
+WRAP(write_error, ssize_t, pwrite, (int fd, const void *data, size_t size, off_t at), (fd, data, size, at))
+WRAP(write_error, ssize_t, pwrite64, (int fd, const void *data, size_t size, off64_t at), (fd, data, size, at))
 WRAP(write_error, ssize_t, pwritev, (int fd, const struct iovec *data, int count, off_t at), (fd, data, count, at))
 WRAP(write_error, ssize_t, pwritev64, (int fd, const struct iovec *data, int count, off64_t at), (fd, data, count, at))
 WRAP(write_error, int, fallocate, (int fd, int mode, off_t at, off_t size), (fd, mode, at, size))
 WRAP(write_error, int, fallocate64, (int fd, int mode, off64_t at, off64_t size), (fd, mode, at, size))
-
-#define WRAP_SYNC(kind, name, parameters, arguments)                    \
-    int name parameters                                                 \
-    {                                                                   \
-        return kind ? -1 : faults->requests ? 0 : REAL(name) arguments; \
-    }
-
-WRAP_SYNC(sync_error(fd), fsync, (int fd), (fd))
-WRAP_SYNC(sync_error(fd), fdatasync, (int fd), (fd))
-WRAP_SYNC(sync_all_error(fd), syncfs, (int fd), (fd))
-WRAP_SYNC(0, sync_file_range, (int fd, off64_t at, off64_t size, unsigned flags), (fd, at, size, flags))
+WRAP(sync_error, int, fsync, (int fd), (fd))
+WRAP(sync_error, int, fdatasync, (int fd), (fd))
 
 int statvfs64(const char *path, struct statvfs64 *status)
 {

@@ -17,7 +17,7 @@ import no_sync
 from build_cache import cached
 from harness import Server
 
-_FAULTS = struct.Struct("qiiiiii")  # as in machine.c
+_FAULTS = struct.Struct("qiiii")  # as in machine.c
 HANGS = -1
 
 
@@ -83,10 +83,6 @@ class Machine:
         """Make each sync take this much longer."""
         self._set(0, 0, int(seconds * 1e6))
 
-    def limit(self, requests: int, bytes_per_second: int, seconds_per_sync: float) -> None:
-        """Model a disk that serves this many write requests and bytes per second."""
-        self._set(0, 0, int(seconds_per_sync * 1e6), 0, requests, bytes_per_second)
-
     def lacks_space(self) -> None:
         """Report no free space, and fail the writes to logs. The metadata still has its reserve."""
         self._set(0, 0, 0, 1)
@@ -97,4 +93,4 @@ class Machine:
 
     def _set(self, *disk: int) -> None:
         """Set the fields that follow the clock in `struct faults`. Omitted ones are 0."""
-        self._faults[:] = _FAULTS.pack(int(self.clock_error * 1e9), *disk, *[0] * (6 - len(disk)))
+        self._faults[:] = _FAULTS.pack(int(self.clock_error * 1e9), *disk, *[0] * (4 - len(disk)))

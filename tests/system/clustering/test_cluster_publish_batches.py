@@ -4,7 +4,7 @@ import grpc
 import pytest
 import released
 from batch_calls import BY_KEY, numbers, publish_batch, results
-from calls import create, read_all
+from calls import TIMEOUT, create, read_all
 from harness import Api
 from ports import free_port
 from proxies import HAPROXY, NGINX, documented, fix_ports, running
@@ -12,6 +12,7 @@ from servers import NO_FAILOVER, Servers
 
 import liftbridge.client as lc
 from liftbridge.client.sync import connect
+from liftbridge.proto import api_pb2
 from liftbridge.protocol.keys import partition_of_key
 
 CURRENT, RELEASED, STRICT = "s0", "s1", "s2"
@@ -101,3 +102,17 @@ def test_publisher_works_behind_a_proxy_that_admits_only_older_methods(servers, 
     rule = f"location /proto.API/PublishBatches {{ return {status}; }} location / {{"
     with running(documented(NGINX)[0].replace("location / {", rule), port, servers.all, tmp_path) as address:
         check_publisher(servers, address)
+
+
+def test_refusal_stays_definite_after_a_fallback(servers, port, tmp_path):
+    stream = create(api := servers.any_api())
+    api.SetStreamReadonly(api_pb2.SetStreamReadonlyRequest(name=stream, readonly=True), timeout=TIMEOUT)
+    rule = "location /proto.API/PublishBatches { return 404; } location / {"
+    with (
+        running(documented(NGINX)[0].replace("location / {", rule), port, servers.all, tmp_path) as address,
+        connect(address) as client,
+        client.publisher(stream) as publisher,
+    ):
+        for future in publisher.send_batch(numbers(3)):
+            with pytest.raises(lc.PartitionReadonlyError):
+                future.result()

@@ -19,7 +19,7 @@ from harness import Server
 from operating import Operator
 from ports import free_port
 from secured import Files
-from servers import described, messages, until, values
+from servers import described, messages, stop_together, until, values
 
 from liftbridge import __version__
 from liftbridge.proto import api_pb2
@@ -39,13 +39,6 @@ def start_together(servers, environment, *members):
     for server in members:
         server.environment = environment
     servers.start_together(*members)
-
-
-def stop_together(*servers, number=signal.SIGTERM):
-    for server in servers:
-        server.process.send_signal(number)
-    for server in servers:
-        server.wait_end()
 
 
 @contextmanager

@@ -25,10 +25,7 @@ PAUSE = 2.0  # between two appends of a writer
 
 
 class KeyedStream:
-    """Call `create` and `start`, cause faults and end them, and call `finish`.
-
-    During an unfinished upgrade from 0.4.0 there can be no keyed stream, and the methods do nothing.
-    """
+    """Call `create` and `start`, cause faults and end them, and call `finish`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -37,7 +34,6 @@ class KeyedStream:
         self._jobs = OrderedJobs(JOBS, cluster.client, world.choices, PAUSE)
         open_call = partial(open_balanced_call, cluster)
         self._stubs = StubProducers(BATCHES, cluster.client, open_call, world.choices, PAUSE * 0.75)
-        self._exists = False
         self._mirror: Cluster | None = None
 
     @property
@@ -49,8 +45,6 @@ class KeyedStream:
             partition = await client.partition(stream)
             return set(partition.replicas) == set(partition.isr) == set(replicas)
 
-        if not (await client.cluster.status()).upgrade.finished:
-            return
         settings = random_settings(world.choices, (1, 2000, 1 << 28))
         world.log(f"{KEYED} has the settings {settings}")
         await client.create_stream(KEYED, **settings)
@@ -64,11 +58,8 @@ class KeyedStream:
                 with within(20, f"{stream} has moved"):
                     await until(has_moved)
             await elect(client, leader, stream)
-        self._exists = True
 
     async def start(self, mirror: Cluster | None) -> None:
-        if not self._exists:
-            return
         self._cluster.tasks.start_soon(self._writers.run)
         self._cluster.tasks.start_soon(self._jobs.run)
         self._cluster.tasks.start_soon(self._stubs.run)
@@ -81,8 +72,6 @@ class KeyedStream:
             self._cluster.tasks.start_soon(self._writers.watch_mirror, mirror.client)
 
     async def finish(self) -> list[str]:
-        if not self._exists:
-            return []
         of_stubs = await self._stubs.finish()
         world.log(f"{BATCHES}: {dict(self._stubs.counts)}")
         of_jobs = await self._jobs.finish()
