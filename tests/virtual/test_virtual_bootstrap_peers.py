@@ -41,6 +41,11 @@ async def test_wait_ends_only_when_all_peers_have_joined(cluster):
     await create("s1", replicationFactor=-1)
     assert len((await described("s1", STREAM)).replicas) == 3
 
+    cluster.pause("s3")
+    cluster.tasks.start_soon(resume_later)
+    output = await run_command("cluster status --wait", *cluster.addresses("s1"))
+    assert output.count("still waiting, because s3 is down") == 1
+
 
 @scenario
 async def test_wait_outlasts_servers_that_refuse_connections_and_then_are_starting(cluster):

@@ -22,7 +22,6 @@ from liftbridge.admin.streams.contents import problem_document
 from liftbridge.admin.upgrade import describe_versions, upgrade_document
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
-from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
@@ -32,8 +31,8 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL = 0.5
 """Seconds between two checks of an operation in progress."""
-# A bootstrap peer that is running normally joins within this time.
-_JOIN_SECONDS = 15.0
+# How often `--wait` looks for new reasons to print. A server that is running normally joins within this time.
+_EXPLAIN_SECONDS = 15.0
 # For how long `--wait` retries while no server responds, because they may be starting or restarting.
 _START_SECONDS = 60.0
 
@@ -146,18 +145,19 @@ async def wait_until_done(label: str, poll: Callable[[], Awaitable[int]]) -> Non
 async def _wait_until_healthy(client: lc.Client, output: CommandOutput) -> ClusterStatus:
     """Wait until the cluster is healthy and no operation is in progress, and return its status."""
     found = await client.cluster.status()
-    explain_at = anyio.current_time() + _JOIN_SECONDS
+    explain_at = anyio.current_time() + _EXPLAIN_SECONDS
     explained = set()
 
     async def poll() -> int:
-        nonlocal found
+        nonlocal found, explain_at
         found = await client.cluster.status()
-        # A peer may be listed by mistake, in which case only the operator can end the wait.
-        for problem in (each for broker in found.brokers for each in broker.problems):
-            is_missing_peer = problem.cause == StatusCondition.NOT_JOINED.label
-            if is_missing_peer and anyio.current_time() >= explain_at and problem.reason not in explained:
-                explained.add(problem.reason)
-                output.note(f"still waiting, because {problem}")
+        # Perhaps only the operator can end the wait, as with a server that has failed to start.
+        if anyio.current_time() >= explain_at:
+            explain_at = anyio.current_time() + _EXPLAIN_SECONDS
+            for reason in problems_of(found, past=False):
+                if reason not in explained:
+                    explained.add(reason)
+                    output.note(f"still waiting, because {reason}")
         return sum(finding.pending for finding in findings_of(found))
 
     await wait_until_done("waiting until all is well", poll)
