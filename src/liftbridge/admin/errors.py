@@ -114,7 +114,11 @@ def _error_table(suggest_status: bool = True) -> tuple[tuple[type[lc.LiftbridgeE
             ExitStatus.FAILED,
             "another message was published first; read the newest message before retrying",
         ),
-        (lc.UnsupportedError, ExitStatus.FAILED, "this server is too old for the command"),
+        (
+            lc.UnsupportedError,
+            ExitStatus.FAILED,
+            "this server is too old for the command; upgrade it, or use the command of its own release",
+        ),
         (lc.UnauthenticatedError, ExitStatus.DENIED, "give a valid token with --token-file, or --tls-cert"),
     )
 

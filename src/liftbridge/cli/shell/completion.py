@@ -29,7 +29,7 @@ _NAME_COMMANDS = {
 }
 
 _EPILOG = """to install it:
-  bash   liftbridge completion bash > ~/.local/share/bash-completion/completions/liftbridge
+  bash   echo 'eval "$(liftbridge completion bash)"' >> ~/.bashrc
   zsh    liftbridge completion zsh > "${fpath[1]}/_liftbridge"
   fish   liftbridge completion fish > ~/.config/fish/completions/liftbridge.fish
 """
