@@ -40,7 +40,7 @@ def test_erased_message_is_not_stored_again(client, eraser, successor, keyed_fir
         headers = {"Nats-Msg-Id": b"1"}
         return client.publish(stream, b"secret", key=b"ann", headers=headers, ack_policy=AckPolicy.ALL)
 
-    client.create_stream(stream := fresh(), keyed=keyed_first)
+    client.create_stream(stream := fresh(), keyed=keyed_first, replication_factor=1)
     if (first := client.stream(stream).partitions[0].leader) != eraser:
         client.cluster.reassign([Move(stream, 0, [eraser])])
         until(lambda: first not in client.stream(stream).partitions[0].replicas)

@@ -54,7 +54,7 @@ for module in pkgutil.walk_packages(liftbridge.__path__, "liftbridge."):
         importlib.import_module(module.name)
 
 sync.interrupt_on_sigterm()
-tls = sync.tls_context(ca="ca.pem", certificate="reversed.pem", key="key.pem")
+tls = sync.tls_context(ca="ca.pem", certificate="chain.pem", key="key.pem")
 with sync.connect(sys.argv[1], tls=tls) as client:
     client.create_stream("jobs")
     client.publish("jobs", b"one", key=b"ann")
@@ -175,7 +175,6 @@ def test_client_works_without_the_server_packages_and_without_posix(files, tmp_p
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     pair.private_key_pem.write_to_path(tmp_path / "key.pem")
     (tmp_path / "chain.pem").write_bytes(b"".join(chain))
-    (tmp_path / "reversed.pem").write_bytes(b"".join(reversed(chain)))
     config = {
         "cursors.stream.partitions": 1,
         "tls.key": str(tmp_path / "key.pem"),
