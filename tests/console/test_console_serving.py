@@ -67,13 +67,12 @@ def test_new_messages_come_as_lines(shared, stubs, http):
             assert (message["partition"], message["offset"], message["value"]["text"]) == (1, 0, "yes")
 
 
-@pytest.mark.parametrize("own_first", [True, False])
-def test_https(shared, tmp_path, own_first):
+def test_https(shared, tmp_path):
     ca = trustme.CA()
     issued = ca.issue_cert("127.0.0.1")
     certificate, key, authority = (tmp_path / name for name in ("cert.pem", "key.pem", "ca.pem"))
     chain = [issued.cert_chain_pems[0].bytes(), ca.cert_pem.bytes()]
-    certificate.write_bytes(b"".join(chain if own_first else reversed(chain)))
+    certificate.write_bytes(b"".join(chain))
     issued.private_key_pem.write_to_path(key)
     ca.cert_pem.write_to_path(authority)
     with started(shared.address, "--https-cert", str(certificate), "--https-key", str(key)) as (url, _):

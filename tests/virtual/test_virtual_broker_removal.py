@@ -244,5 +244,5 @@ async def test_drained_server_keeps_the_majority_while_the_others_fail_in_turn(c
     cluster.start("s1")
     async with cluster.client("s2") as client:
         await trio.sleep(10)
-        await client.create_stream("new")
+        await client.create_stream("new", durability="standard")  # only s1 may get its replicas
     assert await read_all(cluster) == numbers(1, 10)

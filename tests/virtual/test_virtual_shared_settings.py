@@ -29,6 +29,7 @@ async def test_a_different_setting_is_named_until_it_is_the_same_again(cluster):
     await form_quiet(cluster)
     await stop(cluster, "s3")
     await start(cluster, "s3", settings={"clustering.min.insync.replicas": 2})
+    await wait_log("s2", "clustering.min.insync.replicas is 1 on s2 but 2 on s3")
     output = await run_command("cluster status --wait", *cluster.addresses("s1"))
     assert "All is well" in output
     assert "s1, s2 and s3: clustering.min.insync.replicas is 1 on s1, s2 but 2 on s3;" in output, output

@@ -369,7 +369,7 @@ import sys
 from liftbridge.client.sync import connect
 client = connect({server.address!r})
 ours = [name for name in sys.modules if "liftbridge" in name]
-loaded = [name for name in ours if "table" in name or "arrow" in name]
+loaded = [name for name in ours if ".table" in name or "_table" in name or "arrow" in name]
 assert sorted(loaded) == ["liftbridge.client._tables", "liftbridge.client._tables.methods"], loaded
 sys.modules["pyarrow"] = None
 import duckdb, polars
