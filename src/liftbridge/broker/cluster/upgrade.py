@@ -160,7 +160,8 @@ class UpgradeManager:
             return
         if outdated := self._outdated():
             raise _refusal(
-                f"the upgrade cannot be finished before this release has started on {', '.join(outdated)}; "
+                f"the upgrade cannot be finished, because an older release was the last to start on "
+                f"{', '.join(outdated)}; "
                 "upgrade every server first, or use `liftbridge cluster remove` for one that is gone for good"
             )
         reports = await self._reports()
