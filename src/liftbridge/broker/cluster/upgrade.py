@@ -160,9 +160,9 @@ class UpgradeManager:
             return
         if outdated := self._outdated():
             raise _refusal(
-                f"the upgrade cannot be finished, because an older release was the last to start on "
-                f"{', '.join(outdated)}; "
-                "upgrade every server first, or use `liftbridge cluster remove` for one that is gone for good"
+                "the upgrade cannot be finished, because an older release was the last to start on "
+                f"{', '.join(outdated)}; upgrade every server first, or use `liftbridge cluster remove` for "
+                "one that is gone for good"
             )
         reports = await self._reports()
         if silent := [each.id for each in self._brokers() if each.alive and each.id not in reports]:

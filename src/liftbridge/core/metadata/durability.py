@@ -11,7 +11,8 @@ Invariants:
 - The state machine applies `guarantees_for` to each creation and edit, so no proposer can give a replicated
   stream less than a majority.
 - A new stream that names no factor begins with the servers that there are, and the controller adds the
-  `missing_replicas` later (`moves.py`). In a cluster of three or more, it never begins with a single one.
+  `missing_replicas` later (`moves.py`). Once three servers have joined, such a stream never begins with a
+  single replica, unless it is internal or has the durability `standard`.
 - A replica is eligible to lead (`elr`) only while nothing can be committed without it. A lower minimum ISR
   therefore ends its eligibility if the ISR can then commit.
 
@@ -44,7 +45,7 @@ def guarantees_for(
     """Return `guarantees` with what the durability in `settings` requires at a feature level."""
     if level >= FeatureLevel.SAFE_DEFAULTS:
         return replace(guarantees, majority=settings.is_replicated)
-    return _needing_two(guarantees) if settings.durability == REPLICATED else guarantees
+    return _with_min_isr_of_two(guarantees) if settings.durability == REPLICATED else guarantees
 
 
 def while_servers_are_away(
@@ -54,7 +55,7 @@ def while_servers_are_away(
 
     Two replicas need no majority, so one of them could otherwise ack alone until the third is back.
     """
-    return _needing_two(guarantees) if _needs_majority(settings, replicas) else guarantees
+    return _with_min_isr_of_two(guarantees) if _needs_majority(settings, replicas) else guarantees
 
 
 def check_serving(settings: StreamSettings, replicas: int, serving: int) -> None:
@@ -72,7 +73,7 @@ def _needs_majority(settings: StreamSettings, replicas: int) -> bool:
     return settings.is_replicated and replicas >= REPLICAS
 
 
-def _needing_two(guarantees: DurabilitySettings) -> DurabilitySettings:
+def _with_min_isr_of_two(guarantees: DurabilitySettings) -> DurabilitySettings:
     return replace(guarantees, min_isr=max(guarantees.min_isr, 2))
 
 
